@@ -27,7 +27,8 @@ class ZooKeeper:
         self.conf = folder / "zoo.cfg"
         self.conf.write_text(
             f"tickTime=500\ndataDir={folder}/data\nclientPort={self.port}\nclientPortAddress={host.address}\n"
-            "admin.enableServer=false\nmaxClientCnxns=0\n4lw.commands.whitelist=ruok\n"
+            # Without syncs, what other tests write does not hold up sessions.
+            "admin.enableServer=false\nmaxClientCnxns=0\n4lw.commands.whitelist=isro\nforceSync=no\n"
         )
         self.uri = f"zk+hierarchical://{host.address}:{self.port}/ledgers"
 
@@ -37,7 +38,7 @@ class ZooKeeper:
 
     def start(self):
         jars = [self.JAR, *glob.glob("/usr/share/java/slf4j-nop.jar")]
-        java = [*self.host.enter, "java", "-Xmx64m", "-cp", ":".join(jars)]
+        java = [*self.host.enter, "java", "-Xmx64m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", ":".join(jars)]
         command = [*java, "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(self.conf)]
         log = open(self.folder / "log", "ab")
         self.process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
@@ -48,8 +49,8 @@ class ZooKeeper:
         assert self.process.poll() is None, (self.folder / "log").read_text()[-2000:]
         try:
             with socket.create_connection((self.host.address, self.port), timeout=5) as connection:
-                connection.sendall(b"ruok")
-                return connection.recv(4) == b"imok"
+                connection.sendall(b"isro")
+                return connection.recv(4) == b"rw"
         except OSError:
             return False
 

@@ -103,23 +103,25 @@ class Broker(Server):
 class Cluster:
     """A metadata store with a cluster in it, a bookie on each host, and brokers on both. At the end all logs are scanned."""
 
-    def __init__(self, folder, server, hosts):
+    def __init__(self, folder, server, hosts, **settings):
         self.folder, self.server, self.store = folder, server, server.store
         found = [BINARY, "initialize-cluster-metadata", "-c", "test", "-md", self.store, "-uw", "http://127.0.0.1:1"]
+        if "metadataStoreConfigPath" in settings:
+            found += ["-mscp", settings["metadataStoreConfigPath"]]
         subprocess.run(found, check=True, capture_output=True, timeout=60)
         self.uri = f"metadata-store:{self.store}"
-        self.bookies = [Bookie(folder / f"bookie{index}", self.uri, host) for index, host in enumerate(hosts)]
+        self.bookies = [Bookie(folder / f"bookie{index}", self.uri, host, **settings) for index, host in enumerate(hosts)]
         for bookie in self.bookies:
             bookie.start(wait=False)
         for bookie in self.bookies:
             until(bookie.healthy, what="the bookie")
         self.brokers, self.made = [], 0
 
-    def broker(self, *arguments, store=None, **settings):
+    def broker(self, *arguments, store=None, wait=True, **settings):
         broker = Broker(self.folder / f"broker{self.made}", store or self.store, *arguments, **settings)
         self.made += 1
         self.brokers.append(broker)
-        return broker.start()
+        return broker.start(wait)
 
     def stop_brokers(self):
         """The next test finds its cluster without any."""

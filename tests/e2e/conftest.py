@@ -5,11 +5,14 @@ import sys
 import pytest
 
 sys.path.insert(0, str(pathlib.Path(__file__).parent))
+# So that what fails in them is shown with its values.
+pytest.register_assert_rewrite("bookies", "cluster", "crashing", "exchange", "hulse", "languages", "proxies", "wire")
 
 import languages  # noqa: E402
 from bookies import ZooKeeper  # noqa: E402
 from crashing import Cluster  # noqa: E402
 from hulse import Server  # noqa: E402
+from proxies import Proxy  # noqa: E402
 
 
 @pytest.fixture
@@ -26,14 +29,31 @@ def configured(tmp_path):
     """Starts servers with settings of their own: `configured(key=value)`."""
     started = []
 
-    def start(*arguments, **settings):
-        running = Server(tmp_path / f"data{len(started)}", *arguments, settings=settings)
+    def start(*arguments, headers=None, **settings):
+        running = Server(tmp_path / f"data{len(started)}", *arguments, settings=settings, headers=headers)
         started.append(running)
         return running.start()
 
     yield start
     for running in started:
         running.stop()
+        assert running.unannounced() == []
+
+
+@pytest.fixture
+def proxied(tmp_path):
+    """Starts proxies, before a server or as their settings say: `proxied(server, key=value)`."""
+    started = []
+
+    def start(server=None, **settings):
+        urls = {"brokerServiceURL": server.url, "brokerWebServiceURL": server.web} if server else {}
+        started.append(Proxy(tmp_path / f"proxy{len(started)}", settings=urls | settings))
+        return started[-1].start()
+
+    yield start
+    for running in started:
+        running.stop()
+    for running in started:
         assert running.unannounced() == []
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import itertools
 import json
 import os
 import random
@@ -9,6 +10,7 @@ import re
 import signal
 import socket
 import subprocess
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -17,23 +19,32 @@ import one_core  # noqa: F401
 
 BINARY = os.environ.get("HULSE_BIN", "target/release/hulse")
 
+# For hangs, not for speed: one request may delete sixteen topics one after the other, and others may have the machine.
+ANSWER_SECONDS = 300
+
+
+# Below those that the system gives to clients: one of them could take the port before the server does. Tests that run beside each
+# other share none, and none comes twice soon.
+PORTS = range(10_000 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")), 32_000, 8)
+NEXT_PORTS = itertools.cycle(random.sample(PORTS, len(PORTS)))
+
 
 def free_port():
-    """Below those that the system gives to clients: one of them could take the port before the server does."""
-    while True:
-        port = random.randrange(10_000, 32_000)
+    for port in NEXT_PORTS:
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port
 
 
-def until(condition, seconds=30.0, what="the condition"):
-    """Waits for a true value and returns it; the deadline is for hangs, not for speed."""
-    deadline = time.monotonic() + seconds
+def until(condition, seconds=30.0, what="the condition", progress=lambda: None):
+    """Waits for a true value and returns it; the deadline is for hangs, not for speed: it moves while `progress` changes."""
+    deadline, reached = time.monotonic() + seconds, progress()
     while True:
         value = condition()
         if value:
             return value
+        if progress() != reached:
+            deadline, reached = time.monotonic() + seconds, progress()
         if time.monotonic() > deadline:
             raise AssertionError(f"waited {seconds} s for {what}")
         time.sleep(0.005)
@@ -53,10 +64,12 @@ HERE = Host("127.0.0.1")
 class Server:
     """One `hulse standalone` on free ports."""
 
-    def __init__(self, folder, *arguments, settings=None, host=HERE):
-        self.folder = str(folder)
+    def __init__(self, folder, *arguments, settings=None, host=HERE, binary=BINARY, headers=None):
+        self.folder, self.binary = str(folder), binary
         self.arguments = list(arguments)
         self.settings = dict(settings or {})
+        # Of every request, such as credentials.
+        self.headers = dict(headers or {})
         self.host, self.port, self.web_port = host, free_port(), free_port()
         self.url = f"pulsar://{host.address}:{self.port}"
         self.web = f"http://{host.address}:{self.web_port}"
@@ -65,7 +78,7 @@ class Server:
         self.process = None
 
     def start(self, wait=True):
-        command = [*self.host.enter, BINARY, "standalone", "--data-dir", self.folder, "--log-format", "json"]
+        command = [*self.host.enter, self.binary, "standalone", "--data-dir", self.folder, "--log-format", "json"]
         settings = {"brokerServicePort": self.port, "webServicePort": self.web_port, **self.settings}
         for key, value in settings.items():
             command += ["--set", f"{key}={value}"]
@@ -88,7 +101,8 @@ class Server:
             return False
 
     def get(self, path, raw=False):
-        with urllib.request.urlopen(self.web + path, timeout=10) as answer:
+        request = urllib.request.Request(self.web + path, headers=self.headers)
+        with urllib.request.urlopen(request, timeout=ANSWER_SECONDS) as answer:
             body = answer.read().decode()
             return body if raw else json.loads(body)
 
@@ -102,11 +116,11 @@ class Server:
     def call(self, method, path, body=None):
         """Status code and body text of any request."""
         data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(self.web + path, data=data, method=method)
+        request = urllib.request.Request(self.web + path, data=data, method=method, headers=self.headers)
         if data is not None:
             request.add_header("Content-Type", "application/json")
         try:
-            with urllib.request.urlopen(request, timeout=10) as answer:
+            with urllib.request.urlopen(request, timeout=ANSWER_SECONDS) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()
@@ -145,3 +159,24 @@ class Server:
                 if line.startswith("VmRSS:"):
                     return int(line.split()[1]) / 1024
         raise AssertionError("no VmRSS")
+
+
+@contextlib.contextmanager
+def slowed(server):
+    """The server stands still most of the time, so that it can be caught in the middle of its work."""
+    done = threading.Event()
+
+    def brake():
+        while not done.is_set():
+            server.process.send_signal(signal.SIGSTOP)
+            time.sleep(0.03)
+            server.process.send_signal(signal.SIGCONT)
+            time.sleep(0.001)
+
+    braking = threading.Thread(target=brake)
+    braking.start()
+    try:
+        yield
+    finally:
+        done.set()
+        braking.join()

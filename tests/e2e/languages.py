@@ -1,5 +1,6 @@
 """Builds and runs the programs that use the official clients of other languages."""
 
+import fcntl
 import os
 import pathlib
 import shutil
@@ -25,7 +26,11 @@ def missing(what, asked_for_by="HULSE_TEST_ALL_SERVERS"):
 
 
 def build(command, folder):
-    done = subprocess.run(command, cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    BUILD.mkdir(parents=True, exist_ok=True)
+    # Tests that run side by side may need the same program.
+    with open(BUILD / f"{folder.name}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        done = subprocess.run(command, cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     assert done.returncode == 0, f"{' '.join(command)} failed:\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
 
 
@@ -39,18 +44,26 @@ def bookkeeper():
     return jvm("bookkeeper", "-Dio.netty.tryReflectionSetAccessible=true", "hulse.bookies.Main")
 
 
-def jvm(project, option, main):
+def broker(*options):
+    """How to start the original broker."""
+    return jvm("broker", *options, "org.apache.pulsar.PulsarBrokerStarter")
+
+
+def jvm(project, *options_and_main):
     need("mvn")
     need("java")
     out = BUILD / project
     build(["mvn", "--quiet", "--batch-mode", f"-Dout={out}", "package"], HERE / project)
-    return ["java", "-Xmx1g", option, "-cp", f"{out / 'classes'}:{out / 'lib'}/*", main]
+    *options, main = options_and_main
+    if "PYTEST_CURRENT_TEST" in os.environ:
+        # Quick to start rather than quick for long: tests measure nothing.
+        options += ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+    return ["java", "-Xmx1g", *options, "-cp", f"{out / 'classes'}:{out / 'lib'}/*", main]
 
 
 def go():
     """Builds the Go program and returns how to start it."""
     need("go")
-    BUILD.mkdir(parents=True, exist_ok=True)
     build(["go", "vet", "."], HERE / "go")
     build(["go", "build", "-o", str(BUILD / "go-e2e"), "."], HERE / "go")
     return [str(BUILD / "go-e2e")]

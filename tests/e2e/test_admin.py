@@ -26,7 +26,7 @@ def test_refusals_carry_the_originals_codes_and_reasons(server):
     assert reason(server.call("POST", PUBLIC + "/maxConsumersPerTopic", -1)) == (412, "maxConsumersPerTopic must be 0 or more")
     code, text = server.call("POST", PUBLIC + "/maxConsumersPerTopic", "many")
     assert code == 400 and not text.startswith("{")
-    assert reason(server.call("GET", TOPICS + "t/retention"))[0] == 405
+    assert reason(server.call("GET", TOPICS + "none/retention"))[0] == 404
     assert server.call("GET", "/admin/v2/nonsense")[0] == 404
     assert server.call("POST", "/admin/v2/brokers")[0] == 405
 
@@ -39,7 +39,7 @@ def test_every_policy_can_be_read_and_what_has_no_effect_is_not_taken(server):
     assert everything["bundles"]["numBundles"] == 4
     for unset in ("retention", "messageTTL", "persistence", "dispatchRate", "publishRate", "inactiveTopicPolicies"):
         assert server.call("GET", f"{PUBLIC}/{unset}") == (200, ""), unset
-    assert server.call("POST", PUBLIC + "/publishRate", {"publishThrottlingRateInMsg": 5})[0] == 501
+    assert server.call("POST", PUBLIC + "/offloadPolicies", {"managedLedgerOffloadDriver": "aws-s3"})[0] == 501
     assert server.call("POST", PUBLIC + "/retention", {"retentionTimeInMinutes": 10, "retentionSizeInMB": 5})[0] == 204
     server.stop()
     server.start()

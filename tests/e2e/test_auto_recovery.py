@@ -120,8 +120,15 @@ def test_a_lost_bookie_is_replaced_in_its_ledgers(zookeeper, tmp_path):
 def test_entries_are_copied_over_tls(zookeeper, tmp_path):
     ours, others = tls(tmp_path / "ours"), tls(tmp_path / "others")
     settings = {**ours, "tlsClientAuthentication": "true"}
-    bookies = [Bookie(tmp_path / f"bookie{index}", zookeeper.uri, **settings).start() for index in range(3)]
+    # The entries are brought to the first two in clear text.
+    bookies = [
+        Bookie(tmp_path / f"bookie{index}", zookeeper.uri, onlySecureClientsAllowed=only, **settings).start()
+        for index, only in enumerate(["false", "false", ""])
+    ]
     lost, stays, new = bookies
+    with pytest.raises((ConnectionError, AssertionError)):
+        new.connect().add(9, 0, b"clear")
+    new.announce("does not switch to TLS")
     write(zookeeper, tmp_path, 8, [lost, stays])
     lost.stop()
 

@@ -8,7 +8,7 @@ import threading
 import pulsar
 import pytest
 
-from hulse import BINARY, Server, until
+from hulse import BINARY, Server, slowed, until
 
 
 def backup(folder, target):
@@ -100,17 +100,23 @@ def filled(serve, tmp_path):
 
 def test_a_copy_that_is_cut_short_is_gone_or_refused(filled, tmp_path):
     target = tmp_path / "copy"
-    copying = backup(filled.folder, target)
-    until(target.exists)
-    second = backup(filled.folder, tmp_path / "second")
-    assert "another copy is being taken: wait until it is done" in second.communicate(timeout=60)[1]
-    copying.kill()
-    copying.communicate()
-    until(lambda: not target.exists(), what="the server to remove the copy that nobody waits for")
+    with slowed(filled):
+        copying = backup(filled.folder, target)
+        until(target.exists)
+        second = backup(filled.folder, tmp_path / "second")
+        assert "another copy is being taken: wait until it is done" in second.communicate(timeout=60)[1]
+        copying.kill()
+        copying.communicate()
+        until(lambda: not target.exists(), what="the server to remove the copy that nobody waits for")
 
-    copying = backup(filled.folder, target)
-    until((target / "log").exists)
-    filled.kill9()
+        while True:
+            copying = backup(filled.folder, target)
+            until(lambda: (target / "log").exists() or copying.poll() is not None)
+            if copying.poll() is None:
+                break
+            # The server is free a moment after the folder is gone.
+            assert "another copy is being taken" in copying.communicate()[1]
+        filled.kill9()
     assert "the server ended before the copy was whole" in copying.communicate(timeout=60)[1]
     refused = Server(target).start(wait=False)
     assert refused.process.wait(timeout=60) == 1

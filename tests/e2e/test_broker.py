@@ -55,6 +55,8 @@ def indexes(url, topic, count, subscription="check"):
 def keeps_what_it_was_given(running, topic, bookies):
     broker = running.broker(bookies)
     client = pulsar.Client(broker.url)
+    # From the beginning, or the topic may be trimmed when "sub" has acknowledged everything.
+    client.subscribe(topic, "check").close()
     consumer = client.subscribe(topic, "sub")
     produce(client, topic, "p", 1000, batched=False)
     for _ in range(400):
@@ -83,7 +85,7 @@ def test_refusals_say_what_to_do(brokers):
         ({"clusterName": "other"}, "there is no cluster `other` in zk:"),
         ({"clusterName": "other"}, "hulse initialize-cluster-metadata --cluster other"),
         ({"metadataStoreUrl": "memory:local"}, "`hulse standalone`"),
-        ({"authenticationEnabled": "true"}, "everybody would be let in"),
+        ({"authenticationEnabled": "true"}, "no way to prove who one is: set authenticationProviders"),
     ]:
         assert expected in broker.refused(brokerServicePort=0, webServicePort=0, **changed)
 

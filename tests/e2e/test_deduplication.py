@@ -35,6 +35,7 @@ def test_the_same_sequence_ids_are_stored_once(server):
     assert server.call("POST", POLICY, True)[0] == 204
     assert server.get(POLICY) is True
     client = pulsar.Client(server.url)
+    client.subscribe(TOPIC, "audit", initial_position=EARLIEST).close()
     producer = client.create_producer(TOPIC, producer_name="me")
     assert producer.last_sequence_id() == -1
     for number in (0, 1, 2, 1, 2):

@@ -99,10 +99,10 @@ def segments(server):
     return sorted(files, key=lambda path: int(pathlib.Path(path).stem))
 
 
-def find(path, needle):
-    """Offset of the last occurrence in the file."""
-    data = pathlib.Path(path).read_bytes()
-    at = data.rfind(needle)
+def find(path, needle, within=-1):
+    """Offset of the last occurrence in the file, or in so many bytes at its beginning."""
+    with open(path, "rb") as file:
+        at = file.read(within).rfind(needle)
     assert at >= 0, (path, needle)
     return at
 
@@ -176,7 +176,7 @@ def test_a_hurt_tail_costs_the_last_commit_at_most(serve, hurt):
         with connected(server) as client:
             publish(client, "torn", [last])
         newest, text = segments(server)[-1], b"m:%06d:" % last
-        until(lambda: find(newest, b"HCMT") > find(newest, text), what="the mark behind the last commit")
+        until(lambda: find(newest, b"HCMT", 8 << 20) > find(newest, text, 8 << 20), what="the mark behind the last commit")
         server.kill9()
         # From half a second on the metadata know how far the log was, and one without its end is refused.
         if time.monotonic() - began < 0.4:

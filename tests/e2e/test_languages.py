@@ -4,7 +4,6 @@ import languages
 
 
 def test_java(server):
-    server.announce("built with transactions.*Pulsar-Java")
     print(languages.run(languages.java(), server))
 
 

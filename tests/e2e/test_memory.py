@@ -167,7 +167,10 @@ def test_the_limit_holds(configured, limit_mb):
     stalled += [Stalled(server, topic, f"late-{n}", earliest=True) for n in range(4) for topic in ("small", "large")]
     options = {"initial_position": pulsar.InitialPosition.Earliest}
     backlogs = [Healthy(server.url, "small", "late", 1000, **options), Healthy(server.url, "large", "late", 2, **options)]
-    until(lambda: backlogs[0].count >= mib * 1024 and backlogs[1].count >= 4 * (limit_mb // 16), 60, "the backlog")
+    until(
+        lambda: backlogs[0].count >= mib * 1024 and backlogs[1].count >= 4 * (limit_mb // 16),
+        60, "the backlog", progress=lambda: [backlog.count for backlog in backlogs],
+    )
     memory.phase("a backlog from the disk")
 
     for client in clients:

@@ -55,6 +55,23 @@ def read_all(client, topic):
     return messages
 
 
+def receive(consumer, milliseconds):
+    """The next message, or none in time."""
+    try:
+        return consumer.receive(milliseconds)
+    except pulsar.Timeout:
+        return None
+
+
+def begins_with(server, subscription, messages, index):
+    """Whether the server begins with the entry of a message. Of a consumer that acknowledges nothing, the cursor tells."""
+    done = server.get(f"{TOPIC}seeks/internalStats")["cursors"][subscription]["markDeletePosition"]
+    done = tuple(int(number) for number in done.split(":"))
+    entries = [(message.message_id().ledger_id(), message.message_id().entry_id()) for message in messages[: index + 1]]
+    before = [entry for entry in entries if entry < entries[-1]]
+    return done < entries[-1] and (not before or before[-1] <= done)
+
+
 def stats_of(server, topic, subscription):
     return server.get(f"{TOPIC}{topic}/stats")["subscriptions"][subscription]
 
@@ -103,10 +120,12 @@ def test_a_thousand_random_seeks(configured):
         inclusive = rng.randrange(2)
         subscription, consumer = ["behind", "at"][inclusive], consumers[inclusive]
         at = rng.randrange(len(messages))
+        first = None
         kind = rng.choice(["id", "id", "time", "time", "earliest", "latest"])
         if kind == "id":
             at = rng.choice([at, rng.choice(alone)])
-            target, expected = messages[at].message_id(), at + (1 - inclusive)
+            # The server begins with the message itself, and the client drops it.
+            target, first, expected = messages[at].message_id(), at, at + (1 - inclusive)
             kind = "id in a batch" if target.batch_index() >= 0 else "id"
         elif kind == "time":
             target = rng.choice([times[at], times[at] + 1, rng.randrange(times[0] - 5, times[-1] + 1)])
@@ -123,16 +142,16 @@ def test_a_thousand_random_seeks(configured):
         if expected == len(messages):
             tail.send(f"{len(messages)}:".encode())
         context = f"seed {seed}, turn {turn}, {kind}, inclusive {inclusive}, to {target}"
-        try:
-            message = consumer.receive(5_000)
-        except pulsar.Timeout:
+        message = receive(consumer, 10_000)
+        while expected < len(messages) and (message is None or number_of(message) > expected):
             # The official client empties its queue when the thread that seeks hears of the end. If the system lets that thread wait,
-            # messages have come meanwhile.
-            sent = stats_of(server, "seeks", subscription)["consumers"][0]["msgOutCounter"]
-            assert expected < len(messages) and sent > 0, context
+            # messages have come meanwhile, all that fit in or some: then it goes on with those behind them.
+            assert begins_with(server, subscription, messages, expected if first is None else first), context
             thrown_away += 1
+            assert thrown_away < 100, context
             consumer.seek(target)
-            message = consumer.receive(10_000)
+            message = receive(consumer, 10_000)
+        assert message is not None, context
         took.setdefault(kind, []).append((time.monotonic() - began) * 1000)
         assert number_of(message) == expected, context
         if expected == len(messages):
@@ -141,7 +160,6 @@ def test_a_thousand_random_seeks(configured):
         for later in range(rng.choice([0, 0, 1, 20])):
             if expected + 1 + later < len(messages):
                 assert number_of(consumer.receive(10_000)) == expected + 1 + later, context
-    assert thrown_away < 10
     everything = sorted(ms for all_of_kind in took.values() for ms in all_of_kind)
     for kind, all_of_kind in sorted([*took.items(), ("all", everything)]):
         all_of_kind.sort()

@@ -1,4 +1,4 @@
-"""The README, tried line by line in its order, as on a new machine."""
+"""The README and the first steps, tried line by line in their order, as on a new machine."""
 
 import os
 import pathlib
@@ -13,29 +13,39 @@ from hulse import BINARY
 ROOT = pathlib.Path(__file__).parents[2]
 
 # The ports are those of the README: a network of its own has them free.
-BEGIN = """
-ip link set lo up
-{server} > server.out 2> server.log &
-until grep --quiet 'messaging service is ready' server.out; do kill -0 $!; sleep 0.01; done
+BEGIN = "ip link set lo up\n"
+# The one before ends first.
+SERVER = """
+if [ -n "${{server-}}" ]; then kill $server; wait $server; fi
+: > server.out
+{command} > server.out 2>> server.log &
+server=$!
+until grep --quiet 'messaging service is ready' server.out; do kill -0 $server; sleep 0.01; done
 """
-END = "kill $!\nwait $!\n"
+END = "kill $server\nwait $server\n"
 
 
-def test_what_the_readme_says_works(tmp_path):
+def shell(language, text):
+    """A block as somebody in a terminal enters it, with a second one for the servers."""
+    if language == "python":
+        return f"python3 - <<'END'\n{text}END\n"
+    return SERVER.format(command=text.strip()) if text.startswith("hulse standalone") else text
+
+
+def follow(page, tmp_path):
+    """Returns what was printed. Blocks of text are lines that have to be in it."""
     own_network = ["unshare", "--net", "--map-root-user"]
     if subprocess.run([*own_network, "true"], capture_output=True).returncode != 0:
         pytest.skip("a network of its own cannot be had here")
-    blocks = re.findall(r"```(\w+)\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```(\w+)\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     # Building and testing is what the caller does already.
     blocks = [(language, text) for language, text in blocks if "cargo" not in text]
-    (_, server), *rest = blocks
-    commands = [text if language == "sh" else f"python3 - <<'END'\n{text}END\n" for language, text in rest]
     programs = tmp_path / "bin"
     programs.mkdir()
     (programs / "hulse").symlink_to(pathlib.Path(BINARY).resolve())
     (programs / "python3").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     (programs / "python3").chmod(0o755)
-    script = BEGIN.format(server=server.strip()) + "".join(commands) + END
+    script = BEGIN + "".join(shell(language, text) for language, text in blocks if language != "text") + END
     done = subprocess.run(
         [*own_network, "bash", "-euxc", script],
         cwd=tmp_path, env={**os.environ, "PATH": f"{programs}:{os.environ['PATH']}"},
@@ -43,12 +53,17 @@ def test_what_the_readme_says_works(tmp_path):
     )
     log = (tmp_path / "server.log").read_text()
     assert done.returncode == 0, done.stderr + log
-    for expected in ["1 messages successfully produced", "content:hello", '"msgInCounter":1', "b'hello'"]:
-        assert expected in done.stdout, done.stdout
     assert " WARN " not in log and " ERROR " not in log, log
+    for line in "".join(text for language, text in blocks if language == "text").splitlines():
+        assert line in done.stdout, done.stdout
+    return done.stdout
 
 
-def test_links_lead_somewhere():
-    for page in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]:
-        for link in re.findall(r"\]\(([^)#:]+)\)", page.read_text()):
-            assert (page.parent / link).exists(), f"{page.name}: {link}"
+def test_what_the_readme_says_works(tmp_path):
+    printed = follow("README.md", tmp_path)
+    for expected in ["1 messages successfully produced", "content:hello", '"msgInCounter":1', "b'hello'", "b'for your eyes only'"]:
+        assert expected in printed, printed
+
+
+def test_getting_started(tmp_path):
+    follow("docs/getting-started.md", tmp_path)

@@ -63,11 +63,13 @@ def test_nobody_else_can_read_what_it_keeps(server):
 
 @pytest.mark.parametrize("command", ["standalone", "broker", "bookie", "autorecovery", "shell"])
 def test_no_process_goes_without_the_protection_it_is_told_to_have(command):
-    arguments = ["--set", "authenticationEnabled=true", *(["listbookies", "-rw"] if command == "shell" else [])]
+    # Brokers ask who is there, but bookies' classes for it are nowhere.
+    key, neutral = ("authorizedRoles", "") if command in ("standalone", "broker") else ("authenticationEnabled", "false")
+    arguments = ["--set", f"{key}=true", *(["listbookies", "-rw"] if command == "shell" else [])]
     done = subprocess.run([BINARY, command, *arguments], capture_output=True, text=True, timeout=30)
     assert done.returncode == 1, done
-    assert "authenticationEnabled (--set): everybody would be let in" in done.stderr
-    assert "--set authenticationEnabled=false" in done.stderr
+    assert f"{key} (--set): everybody would be let in" in done.stderr
+    assert f"`--set {key}={neutral}`" in done.stderr
 
 
 def test_it_starts_like_the_original_in_a_test_container(tmp_path):
@@ -131,8 +133,8 @@ def test_tenants_namespaces_topics_and_stats_over_rest(server):
     client.close()
 
     # What would have no effect is refused by name.
-    code, text = server.call("PUT", "/admin/v2/namespaces/acme/us", {"compaction_threshold": 100})
-    assert code == 501 and "compaction_threshold" in text
+    code, text = server.call("PUT", "/admin/v2/namespaces/acme/us", {"offload_policies": {"managedLedgerOffloadDriver": "aws-s3"}})
+    assert code == 501 and "offload_policies" in text
     assert server.call("PUT", "/admin/v2/namespaces/acme/us", {"retention_policies": None})[0] == 204
     assert server.call("DELETE", "/admin/v2/namespaces/acme/us?force=true")[0] == 405
     assert server.call("DELETE", "/admin/v2/namespaces/acme/us")[0] == 204

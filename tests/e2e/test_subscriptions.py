@@ -194,7 +194,8 @@ def test_keys_stay_in_order_while_consumers_come_and_go(server, batched):
         if len(readers) > 5:
             readers.pop(0).leave()
     sender.join()
-    until(lambda: len(seen) >= keys * per_key, seconds=60, what="all messages")
+    # With a queue of one, each message is a way there and back.
+    until(lambda: len(seen) >= keys * per_key, seconds=60, what="all messages", progress=lambda: len(seen))
     until(lambda: subscription(server, topic)["msgBacklog"] == 0, what="all acknowledgements")
     final = subscription(server, topic)
     for reader in readers:
@@ -268,25 +269,24 @@ def test_every_size_of_the_receiver_queue(server, kind, queue):
     seen, lock = [], threading.Lock()
 
     def consume(consumer):
-        # Without a queue the client has no receive with a deadline: closing the client ends the wait.
-        try:
-            while True:
-                message = consumer.receive() if queue == 0 else consumer.receive(20_000)
-                with lock:
-                    seen.append(index_of(message))
-                consumer.acknowledge(message)
-        except pulsar.PulsarException:
-            pass
+        # Without a queue the client has no receive with a deadline, and closing it does not always end the wait: a last message does.
+        while (message := consumer.receive() if queue == 0 else consumer.receive(60_000)).data() != b"end":
+            with lock:
+                seen.append(index_of(message))
+            consumer.acknowledge(message)
+        consumer.close()
 
-    threads = [threading.Thread(target=consume, args=(consumer,)) for consumer in consumers]
+    threads = [threading.Thread(target=consume, args=(consumer,), daemon=True) for consumer in consumers]
     for thread in threads:
         thread.start()
     until(lambda: len(seen) >= count, what="all messages")
     until(lambda: subscription(server, "queues")["msgBacklog"] == 0, what="all acknowledgements")
-    client.close()
+    # Nobody acknowledges it, so it goes from one to the next.
+    producer.send(b"end", partition_key="end")
     for thread in threads:
         thread.join(30)
         assert not thread.is_alive()
+    client.close()
     assert sorted(seen) == list(range(count))
     if len(consumers) == 1:
         assert seen == sorted(seen)

@@ -1,23 +1,27 @@
 """`hulse client` and `hulse perf` against the real server, and against what the official client sends and reads."""
 
 import json
+import os
 import re
 import signal
+import stat
 import subprocess
 import time
 
 import pulsar
 import pytest
 
+from certificates import Authority
 from hulse import BINARY, Server, free_port, until
 
 TOPIC = "persistent://public/default/"
 
 
-def tool(*arguments, timeout=60):
+def tool(*arguments, timeout=60, said="", **environment):
     """Exit code, standard output, standard error."""
     command = [BINARY, *[str(argument) for argument in arguments]]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, stdin=subprocess.DEVNULL)
+    environment = {**os.environ, **environment}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, input=said, env=environment)
     return done.returncode, done.stdout, done.stderr
 
 
@@ -360,3 +364,76 @@ def test_hints_lead_on(server):
     client(server, "produce", "tenant/namespace/t", "-m", "x")
     code, _, err = tool("client", "-u", f"pulsar://localhost:{free_port()}", "produce", "t", "-m", "x")
     assert code == 1 and "with -u pulsar://" in err
+
+
+def test_tokens_are_made_shown_and_checked(tmp_path):
+    secret, private, public, other = (tmp_path / name for name in ("secret", "private", "public", "other"))
+    other.write_bytes(b"0" * 32)
+    for command in (
+        ["create-secret-key", "--output", secret],
+        ["create-key-pair", "-a", "ES256", "--output-private-key", private, "--output-public-key", public],
+    ):
+        assert tool("tokens", *command) == (0, "", "")
+    assert len(secret.read_bytes()) == 32
+    assert [stat.S_IMODE(path.stat().st_mode) for path in (secret, private)] == [0o600, 0o600]
+    for signing, checking in ((["-sk", secret], ["-sk", secret]), (["-pk", private], ["-pk", f"file://{public}"])):
+        code, token, _ = tool("tokens", "create", *signing, "-s", "alice", "-e", "1h", "-hs", "kid=7")
+        assert code == 0
+        code, shown, _ = tool("tokens", "show", TOKEN=token)
+        header, claims = map(json.loads, shown.split("---"))
+        assert (code, header["kid"], claims["sub"]) == (0, "7", "alice") and 3500 < claims["exp"] - time.time() <= 3600
+        assert tool("tokens", "validate", *checking, "-i", said=token) == (0, f"{{sub=alice, exp={claims['exp']}}}\n", "")
+        code, out, err = tool("tokens", "validate", "-sk", other, "-i", said=token)
+        assert (code, out) == (1, "") and "not valid" in err
+    for arguments, code, reason in (
+        (["create", "-s", "a"], 1, "Either --secret-key or --private-key needs to be passed"),
+        (["create", "-sk", secret], 2, "--subject"),
+        (["create", "-sk", secret, "-s", "a", "-e", "5x"], 2, "such as 30d"),
+        (["show"], 1, "`TOKEN` environment variable"),
+        (["validate", "-sk", tmp_path / "none.key", "a.b.c"], 1, "cannot read the key"),
+    ):
+        ended, out, err = tool("tokens", *arguments)
+        assert (ended, out) == (code, "") and reason in err, (arguments, err)
+
+
+def test_a_secured_server_lets_in_who_shows_the_right_things(configured, tmp_path):
+    authority, port = Authority(tmp_path / "certificates"), free_port()
+    certificate, key = authority.sign("broker")
+    secret, token, forged = tmp_path / "secret", tmp_path / "token", tmp_path / "forged"
+    for file, of in ((token, secret), (forged, tmp_path / "other")):
+        tool("tokens", "create-secret-key", "-o", of)
+        file.write_text(tool("tokens", "create", "-sk", of, "-s", "alice")[1])
+    configured(
+        brokerServicePortTls=port,
+        tlsCertificateFilePath=certificate,
+        tlsKeyFilePath=key,
+        authenticationEnabled="true",
+        authenticationProviders="org.apache.pulsar.broker.authentication.AuthenticationProviderToken",
+        tokenSecretKey=f"file://{secret}",
+        headers={"Authorization": f"Bearer {token.read_text().strip()}"},
+    )
+    conf = tmp_path / "client.conf"
+    conf.write_text(
+        f"brokerServiceUrl=pulsar+ssl://localhost:{port}\n"
+        f"tlsTrustCertsFilePath={authority.certificate(authority.name)}\n"
+        "authPlugin=org.apache.pulsar.client.impl.auth.AuthenticationToken\n"
+        f"authParams=file://{token}\n"
+    )
+    stranger = Authority(tmp_path / "others", "others").certificate("others")
+    for options, reason in (
+        ([], None),
+        (["--url", f"pulsar+ssl://127.0.0.1:{port}"], None),
+        (["--auth-params", f"exec:cat {token}"], None),
+        (["--auth-params", f"file://{forged}"], "--auth-plugin token"),
+        (["--auth-plugin", "none"], "--auth-plugin token"),
+        (["--trust-cert-file", stranger], "--trust-cert-file FILE"),
+        (["--url", f"pulsar://localhost:{port}"], "pulsar+ssl://"),
+    ):
+        code, out, err = tool("client", *options, "produce", "t", "-m", "hello", PULSAR_CLIENT_CONF=str(conf))
+        assert (code, reason is None or reason in err) == (0 if reason is None else 1, True), (options, out, err)
+        assert token.read_text().strip() not in err and forged.read_text().strip() not in err
+    code, out, err = tool("client", "--conf-file", conf, "consume", "t", "-s", "s", "-p", "Earliest", "-n", "3")
+    assert code == 0 and out.count("content:hello") == 3, (out, err)
+    run = ["-m", "5000", "-r", "0", "-s", "1000", "--warmup-time=0"]
+    code, out, err = tool("perf", "produce", "-cf", conf, "load", *run)
+    assert code == 0 and "5000 records sent" in out, (out, err)

@@ -2,13 +2,14 @@
 
 import collections
 import re
+import socket
 import threading
 import time
 
 import pulsar
 import pytest
 
-from hulse import until
+from hulse import slowed, until
 
 SHARED, EXCLUSIVE, FAILOVER = pulsar.ConsumerType.Shared, pulsar.ConsumerType.Exclusive, pulsar.ConsumerType.Failover
 EARLIEST = pulsar.InitialPosition.Earliest
@@ -197,6 +198,7 @@ def test_what_a_slow_listener_cannot_take_is_dropped_and_counted(configured):
     listener.start()
     for first in range(0, 4000, 200):
         publish(producer, range(first, first + 200))
+        until(lambda: len(heard) == first + 200, what="the listener to keep up")
     listener.join(30)
     assert heard == list(range(4000)), "who keeps up gets everything, whatever others do"
     first = [number(slow.receive(1000)) for _ in range(10)]
@@ -434,3 +436,41 @@ def test_topics_that_nobody_uses_are_deleted(configured):
     producer.close()
     until(lambda: server.get(PERSISTENT.rstrip("/")) == ["persistent://public/default/kept"], what="the deletion")
     client.close()
+
+
+def test_a_deletion_that_was_cut_short_can_be_asked_for_again(server):
+    topics = "/admin/v2/persistent/public/default"
+    assert server.call("PUT", topics + "/many/partitions", 200)[0] == 204
+    with slowed(server), socket.create_connection(("127.0.0.1", server.web_port)) as connection:
+        connection.sendall(f"DELETE {topics}/many/partitions?force=true HTTP/1.1\r\nhost: x\r\n\r\n".encode())
+        until(lambda: len(server.get(topics)) < 200, what="the first partition to go")
+        server.kill9()
+    server.start()
+    assert server.call("DELETE", topics + "/many/partitions")[0] == 204
+    assert server.get(topics) == server.get(topics + "/partitioned") == []
+
+
+def test_a_delay_beyond_the_longest_is_refused(configured):
+    server = configured(delayedDeliveryMaxDelayInMillis=60_000)
+    produce = lambda ms: server.call("POST", "/topics/persistent/public/default/t", {"messages": [{"payload": "x", "deliverAfterMs": ms}]})[1]
+    assert server.call("PUT", "/admin/v2/persistent/public/default/t")[0] == 204
+    assert "Exceeds" not in produce(59_000)
+    assert "Exceeds max allowed delivery delay of 60000 milliseconds" in produce(61_000)
+    assert server.get("/admin/v2/persistent/public/default/t/internalStats")["numberOfEntries"] == 1
+
+
+def test_what_can_never_work_is_refused_for_good(server):
+    topics, long = "/admin/v2/persistent/public/default/", "x" * 5000
+    client = pulsar.Client(server.url)
+    for topic, subscription in [(long, "s"), ("t", long)]:
+        with pytest.raises(pulsar.NotAllowedError):
+            client.subscribe(topic, subscription)
+    # The longest that there can be.
+    client.subscribe("t", long[: 4096 - len("/managed-ledgers/public/default/persistent/t/")]).close()
+    assert server.call("PUT", topics + "t/unload")[0] == 204
+    client.create_producer("t").send(b"it opens again")
+    client.close()
+    assert server.call("POST", topics + "t/maxProducers", 1)[0] in (200, 204)
+    for method, what in [("POST", "terminate"), ("DELETE", "truncate")]:
+        status, reason = server.call(method, f"{topics}__change_events/{what}")
+        assert (status, "of a system topic is not allowed" in reason) == (405, True)

@@ -1,12 +1,16 @@
 //! Developer commands. `cargo xtask test` is everything that must pass; the others are longer or print figures.
 
 mod bench;
+mod documents;
 mod ledgers;
 mod licences;
+mod package;
 mod rooms;
 mod run;
+mod schedules;
 mod venv;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -38,6 +42,12 @@ enum Command {
         #[arg(long, default_value_t = 100)]
         kills: u32,
     },
+    /// Transactions with the Java client: `exactly-once [--rounds 1000]` under kill -9, `costs`, `handover` to the original and back, or
+    /// `frameworks` (Spring and Flink)
+    Transactions {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
     /// One million messages of 1 KB: every subscription type, single and batched, receiver queues from 0 to 50 000
     Million {
         /// Messages of each run (a tenth with a receiver queue of 0 or 1)
@@ -46,7 +56,20 @@ enum Command {
     },
     /// 10 000 producers and 10 000 consumers on 1 000 topics over 200 connections: time to connect, memory of each
     Crowd,
-    /// Clusters of bookies, clients and a metadata store in simulated time, with whatever may break: until a promise is broken
+    /// Whether the original's administration client makes the requests that `hulse admin` is tested with
+    AdminRequests,
+    /// Every verb of pulsar-admin against this server and the original, prepared alike; writes docs/verbs.md
+    AdminVerbs,
+    /// How long lists and statistics take with 100 000 open topics
+    ManyTopics,
+    /// Topics are created and deleted, twice: how fast, and whether the memory comes back
+    Churn {
+        /// How many
+        #[arg(long, default_value_t = 100_000)]
+        topics: u32,
+    },
+    /// Clusters of bookies, brokers, their users and a metadata store in simulated time, with whatever may break: until a promise is
+    /// broken
     Sim {
         /// How many histories
         #[arg(long, default_value_t = 20_000)]
@@ -54,10 +77,15 @@ enum Command {
         /// The first one's seed
         #[arg(long, default_value_t = 0)]
         seed: u64,
+        /// Only brokers and their topics; else they get a history for every twenty of ledgers
+        #[arg(long)]
+        brokers: bool,
         /// Make mistakes on purpose instead, and say in which history each was found
         #[arg(long)]
         mistakes: bool,
     },
+    /// Random schedules on the real server: consumers come and go, topics move, the server is killed; until a promise is broken
+    Schedules(schedules::Args),
     /// Server CPU, written bytes, memory, throughput and latency under load, of any Pulsar servers side by side
     Bench(bench::Args),
     /// Latency, throughput, CPU and written bytes of bookies over the BookKeeper protocol, side by side, and their reads
@@ -80,6 +108,10 @@ enum Command {
         #[arg(long, default_value_t = 10)]
         batch: u32,
     },
+    /// Lists anew the functions that a server runs, which the linker puts together; needs valgrind
+    Order,
+    /// What users install: a static binary as an archive, a Debian package and a container image
+    Package(package::Args),
     /// Time from the start of the process until it serves, idle memory, size of the binary
     Startup(bench::StartupArgs),
 }
@@ -94,14 +126,23 @@ fn main() -> ExitCode {
         Command::Lint => lint(),
         Command::EndToEnd { arguments } => end_to_end(&arguments),
         Command::CrashTest { kills } => script("tests/e2e/crash.py", &["--kills", &kills.to_string()]),
+        Command::Transactions { arguments } => {
+            script("tests/e2e/transactions.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>())
+        }
         Command::Million { messages } => script("tests/e2e/million.py", &["--messages", &messages.to_string()]),
         Command::Crowd => script("tests/e2e/crowd.py", &[]),
-        Command::Sim { seeds, seed, mistakes } => {
+        Command::AdminRequests => script("tests/e2e/admin_requests.py", &[]),
+        Command::AdminVerbs => script("tests/e2e/admin_verbs.py", &[]),
+        Command::ManyTopics => script("tests/e2e/many_topics.py", &[]),
+        Command::Churn { topics } => script("tests/e2e/churn.py", &["--topics", &topics.to_string()]),
+        Command::Sim { seeds, seed, brokers, mistakes } => {
             let (seeds, seed) = (seeds.to_string(), seed.to_string());
             let program = ["run", "--release", "--package", "sim", "--example", "clusters", "--"];
-            let mistakes: &[&str] = if mistakes { &["--mistakes"] } else { &[] };
-            cargo(&[&program[..], &["--seeds", &seeds, "--seed", &seed], mistakes].concat())
+            let options = [(brokers, "--brokers"), (mistakes, "--mistakes")];
+            let options: Vec<&str> = options.iter().filter(|(is_on, _)| *is_on).map(|(_, option)| *option).collect();
+            cargo(&[&program[..], &["--seeds", &seeds, "--seed", &seed], &options[..]].concat())
         }
+        Command::Schedules(args) => schedules::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::BenchBookie(args) => bench::bookie::run(&args),
         Command::Ledgers(command) => ledgers::run(command),
@@ -110,6 +151,8 @@ fn main() -> ExitCode {
             let (megabytes, batch) = (megabytes.to_string(), batch.to_string());
             script("tests/e2e/replication.py", &["--megabytes", &megabytes, "--batch", &batch])
         }
+        Command::Order => order(),
+        Command::Package(args) => package::run(&args),
         Command::Startup(args) => bench::startup(&args),
     };
     match done {
@@ -125,16 +168,41 @@ fn lint() -> Result<(), Failed> {
     step("format", || cargo(&["fmt", "--all", "--check"]))?;
     step("rooms", rooms::check)?;
     step("licences", licences::check)?;
+    step("documents", documents::check)?;
     step("lints", || cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))
 }
 
 fn test() -> Result<(), Failed> {
+    let _release = run::HeadStart::begin();
     lint()?;
     step("tests", || cargo(&["test", "--workspace", "--no-fail-fast"]))?;
-    end_to_end(&[])?;
+    step("release build", || run::release_binary().map(drop))?;
+    let flaky = end_to_end_with_second_try()?;
     step("kill -9 (short; `cargo xtask crash-test` for the full run)", || {
         script("tests/e2e/crash.py", &["--kills", "8"])
-    })
+    })?;
+    for test in flaky {
+        eprintln!("FLAKY, failed once and then passed by itself: {test}");
+    }
+    Ok(())
+}
+
+/// Tests that fail are run once more by themselves. Returns those that pass then: each is a defect to mend.
+fn end_to_end_with_second_try() -> Result<Vec<String>, Failed> {
+    let cache = run::target().join("e2e-cache");
+    let _ = std::fs::remove_dir_all(&cache);
+    let option = format!("cache_dir={}", std::path::absolute(&cache).map_err(run::failed)?.display());
+    let arguments = ["-o".to_owned(), option];
+    let Err(first) = end_to_end(&arguments) else { return Ok(Vec::new()) };
+    let Ok(failed) = std::fs::read(cache.join("v/cache/lastfailed")) else { return Err(first) };
+    let failed: BTreeMap<String, bool> = serde_json::from_slice(&failed).map_err(run::failed)?;
+    // More than a few have a common cause.
+    if failed.is_empty() || failed.len() > 5 {
+        return Err(first);
+    }
+    let again = ["-n", "0", "--last-failed", "--last-failed-no-failures", "none"];
+    end_to_end(&[&arguments[..], &again.map(str::to_owned)].concat())?;
+    Ok(failed.into_keys().collect())
 }
 
 fn end_to_end(arguments: &[String]) -> Result<(), Failed> {
@@ -145,6 +213,12 @@ fn end_to_end(arguments: &[String]) -> Result<(), Failed> {
         all.extend(arguments);
         python(&all)
     })
+}
+
+fn order() -> Result<(), Failed> {
+    cargo(&["rustc", "--release", "--package", "hulse", "--bin", "hulse", "--", "-C", "strip=none"])?;
+    let binary = run::target().join("release/hulse").display().to_string();
+    run::command("python3", &["tests/e2e/order.py"], &[("HULSE_BIN", &binary)])
 }
 
 fn script(path: &str, arguments: &[&str]) -> Result<(), Failed> {

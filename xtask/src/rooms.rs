@@ -7,34 +7,92 @@ use std::path::Path;
 use crate::run::Failed;
 
 /// The rooms from the ground up: each may depend on those named beside it and on nothing else of ours.
-const ARROWS: [(&str, &[&str]); 18] = [
+const ARROWS: &[(&str, &[&str])] = &[
+    ("tls", &[]),
     ("heap", &[]),
     ("disk", &[]),
     ("checksum", &[]),
+    ("seats", &[]),
+    ("http-port", &["tls", "seats"]),
     ("pulsar-proto", &["checksum"]),
-    ("client", &["pulsar-proto"]),
-    ("tools", &["pulsar-proto", "client"]),
+    ("https", &["tls"]),
+    ("identity", &["tls", "https"]),
+    ("properties", &[]),
+    ("client", &["tls", "pulsar-proto", "https", "properties"]),
+    ("tools", &["pulsar-proto", "identity", "client"]),
+    ("admin-cli", &["tls", "pulsar-proto", "https", "client", "tools"]),
     ("bookkeeper-proto", &["checksum"]),
-    ("metadata", &["disk"]),
+    ("metadata", &["tls", "disk", "properties"]),
     ("bookie", &["disk", "bookkeeper-proto"]),
-    ("bookie-server", &["disk", "bookkeeper-proto", "metadata", "bookie"]),
-    ("ledger", &["bookkeeper-proto", "metadata"]),
+    ("bookie-server", &["tls", "disk", "http-port", "bookkeeper-proto", "metadata", "bookie"]),
+    ("ledger", &["tls", "bookkeeper-proto", "metadata"]),
     ("auto-recovery", &["bookkeeper-proto", "metadata", "ledger"]),
     ("shell", &["disk", "bookkeeper-proto", "metadata", "bookie", "ledger", "auto-recovery"]),
     ("managed-ledger", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger"]),
-    ("broker", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger", "managed-ledger"]),
-    ("admin", &["pulsar-proto", "broker"]),
-    ("hulse", &ALL),
-    ("sim", &ALL),
+    ("policies", &["pulsar-proto"]),
+    ("access", &["pulsar-proto", "policies"]),
+    ("compaction", &["pulsar-proto"]),
+    ("transactions", &["pulsar-proto"]),
+    ("rates", &[]),
+    ("broker-types", &["pulsar-proto", "metadata", "policies", "access", "rates"]),
+    ("packages", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger", "broker-types"]),
+    ("schemas", &["bookkeeper-proto", "metadata", "ledger", "broker-types"]),
+    (
+        "topics",
+        &[
+            "pulsar-proto",
+            "bookkeeper-proto",
+            "ledger",
+            "managed-ledger",
+            "policies",
+            "compaction",
+            "transactions",
+            "rates",
+            "broker-types",
+        ],
+    ),
+    ("tenancy", &["pulsar-proto", "metadata", "managed-ledger", "policies", "rates", "broker-types", "topics"]),
+    (
+        "broker",
+        &[
+            "pulsar-proto",
+            "client",
+            "metadata",
+            "ledger",
+            "managed-ledger",
+            "policies",
+            "access",
+            "transactions",
+            "rates",
+            "broker-types",
+            "packages",
+            "schemas",
+            "topics",
+            "tenancy",
+        ],
+    ),
+    ("native", &["tls", "seats", "pulsar-proto", "identity", "access", "rates", "broker"]),
+    ("websocket", &["pulsar-proto", "client", "broker-types"]),
+    ("admin", &["http-port", "pulsar-proto", "https", "identity", "access", "broker", "websocket"]),
+    ("proxy", &["tls", "seats", "http-port", "pulsar-proto", "identity", "client", "metadata"]),
+    ("hulse", ALL),
+    ("sim", ALL),
 ];
 
-const ALL: [&str; 16] = [
+const ALL: &[&str] = &[
     "heap",
     "disk",
     "checksum",
+    "seats",
+    "http-port",
+    "identity",
+    "tls",
     "pulsar-proto",
+    "https",
+    "properties",
     "client",
     "tools",
+    "admin-cli",
     "bookkeeper-proto",
     "metadata",
     "bookie",
@@ -43,8 +101,20 @@ const ALL: [&str; 16] = [
     "auto-recovery",
     "shell",
     "managed-ledger",
+    "policies",
+    "access",
+    "compaction",
+    "transactions",
+    "rates",
+    "broker-types",
+    "schemas",
+    "topics",
+    "tenancy",
     "broker",
+    "native",
+    "proxy",
     "admin",
+    "websocket",
 ];
 
 /// Marks that say "not finished"; assembled so that this list does not find itself.
@@ -54,7 +124,7 @@ const UNFINISHED: [&str; 4] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat
 const CORE: &str = "fn on_event(";
 
 pub(crate) fn check() -> Result<(), Failed> {
-    let arrows: BTreeMap<&str, &[&str]> = ARROWS.into_iter().collect();
+    let arrows: BTreeMap<&str, &[&str]> = ARROWS.iter().copied().collect();
     let mut wrong = Vec::new();
     for entry in fs::read_dir("crates").map_err(|error| Failed(format!("cannot list the rooms: {error}")))? {
         let folder = entry.map_err(|error| Failed(format!("cannot list the rooms: {error}")))?.path();

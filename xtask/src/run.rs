@@ -1,7 +1,7 @@
 //! Running programs and saying what takes how long.
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 /// What went wrong, for a developer.
 pub(crate) struct Failed(pub(crate) String);
@@ -62,9 +62,31 @@ pub(crate) fn clients() -> String {
     target().join("e2e").display().to_string()
 }
 
+const BUILD_RELEASE: [&str; 4] = ["build", "--release", "--package", "hulse"];
+
+/// The release build, in the time that other steps leave the cores idle. Stopped when dropped; [`release_binary`] does what is left, and
+/// says what is wrong.
+pub(crate) struct HeadStart(Option<Child>);
+
+impl HeadStart {
+    pub(crate) fn begin() -> HeadStart {
+        let mut nice = Command::new("nice");
+        HeadStart(nice.args(["-n", "19", &cargo_program()]).args(BUILD_RELEASE).stderr(Stdio::null()).spawn().ok())
+    }
+}
+
+impl Drop for HeadStart {
+    fn drop(&mut self) {
+        if let Some(build) = &mut self.0 {
+            // It may have ended already.
+            let _ = build.kill().and_then(|()| build.wait());
+        }
+    }
+}
+
 /// Builds the release binary and returns where it is.
 pub(crate) fn release_binary() -> Result<String, Failed> {
-    cargo(&["build", "--release", "--package", "hulse"])?;
+    cargo(&BUILD_RELEASE)?;
     Ok(target().join("release/hulse").display().to_string())
 }
 

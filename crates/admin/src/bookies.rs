@@ -1,15 +1,22 @@
-//! Bookies of the cluster.
+//! Bookies of the cluster, and where they stand.
 
-use axum::Router;
-use axum::extract::State;
-use axum::routing::get;
+use access::Right;
+use axum::extract::{Path, State};
+use broker::door::BookieInfo;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::reply::{self, Answer};
-use crate::{Admin, absent};
+use crate::Admin;
+use crate::reply::{self, Answer, Refusal};
+use crate::request::{Asked, Body};
+use crate::rights::{Routes, get};
 
-pub(crate) fn routes() -> Router<Admin> {
-    Router::new().route("/all", get(all)).merge(absent::racks())
+pub(crate) fn routes() -> Routes {
+    use Right::SuperUser;
+    Routes::new()
+        .route("/all", get(SuperUser, all))
+        .route("/racks-info", get(SuperUser, racks))
+        .route("/racks-info/{bookie}", get(SuperUser, rack).post(SuperUser, set_rack).delete(SuperUser, remove_rack))
 }
 
 async fn all(State(admin): State<Admin>) -> Answer {
@@ -19,4 +26,38 @@ async fn all(State(admin): State<Admin>) -> Answer {
     };
     let bookies: Vec<Value> = registered.iter().map(|id| json!({ "bookieId": id })).collect();
     reply::json(json!({ "bookies": bookies }))
+}
+
+async fn racks(State(admin): State<Admin>) -> Answer {
+    reply::json(admin.broker.racks().await?)
+}
+
+fn unknown(bookie: &str) -> Refusal {
+    Refusal::not_found(format!("Bookie rack placement configuration not found: {bookie}"))
+}
+
+async fn rack(State(admin): State<Admin>, Path(bookie): Path<String>) -> Answer {
+    let racks = admin.broker.racks().await?;
+    reply::json(racks.values().find_map(|group| group.get(&bookie)).ok_or_else(|| unknown(&bookie))?)
+}
+
+#[derive(Deserialize)]
+struct GroupQuery {
+    group: Option<String>,
+}
+
+async fn set_rack(
+    State(admin): State<Admin>,
+    Path(bookie): Path<String>,
+    Asked(GroupQuery { group }): Asked<GroupQuery>,
+    body: Body,
+) -> Answer {
+    let Some(group) = group else { return Err(Refusal::precondition("Bookie 'group' parameters is missing")) };
+    let info: BookieInfo = body.parse()?.ok_or_else(|| Refusal::malformed("a rack is expected"))?;
+    admin.broker.set_rack(&bookie, &group, info).await?;
+    reply::done()
+}
+
+async fn remove_rack(State(admin): State<Admin>, Path(bookie): Path<String>) -> Answer {
+    if admin.broker.remove_rack(&bookie).await? { reply::done() } else { Err(unknown(&bookie)) }
 }

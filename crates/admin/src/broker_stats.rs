@@ -2,24 +2,28 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use axum::Router;
+use access::Right;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
-use axum::routing::get;
 use broker::Broker;
 use broker::door::TopicName;
 use broker::stats::{ConsumerStats, PublisherStats, SubscriptionStats, TopicInternalStats, TopicStats};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::Admin;
 use crate::reply::{self, Answer};
+use crate::rights::{Routes, get};
+use crate::{Admin, metrics};
 
-pub(crate) fn routes() -> Router<Admin> {
+pub(crate) fn routes() -> Routes {
     // There is no load to be shared out: the answer of the original's load manager for one broker.
-    Router::new().route("/topics", get(topics)).route("/load-report", get(|| async { reply::done() }))
+    let nothing = || async { reply::done() };
+    Routes::new()
+        .route("/topics", get(Right::SuperUser, topics))
+        .route("/metrics", get(Right::SuperUser, metrics::monitoring))
+        .route("/load-report", get(Right::SuperUser, nothing))
 }
 
 /// Namespace, bundle and domain of a topic: the objects it lies in.
@@ -35,7 +39,7 @@ struct Writing {
 
 async fn topics(State(admin): State<Admin>) -> Answer {
     let mut places: BTreeMap<(Place, String), TopicName> = BTreeMap::new();
-    for metrics in admin.broker.topic_metrics(Default::default()).await {
+    for metrics in admin.broker.topic_metrics(Default::default()).await.topics {
         let Ok(topic) = TopicName::parse(&metrics.topic) else { continue };
         let domain = if topic.is_persistent() { "persistent" } else { "non-persistent" };
         let bundle = admin.broker.bundle_of(&topic).await?;

@@ -2,39 +2,41 @@
 
 use std::collections::BTreeMap;
 
-use axum::Router;
+use access::{BrokerOperation as Do, Right};
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, Uri, header};
-use axum::response::IntoResponse;
-use axum::routing::{delete, get, post};
-use broker::door::LeaderBroker;
+use axum::http::StatusCode;
+use broker::BrokerErrorKind as Kind;
+use broker::door::{ClusterData, LeaderBroker, WebAddress};
 use serde::Deserialize;
-use serde_json::{Map, json};
+use serde_json::json;
 
-use crate::reply::{self, Answer, Refusal};
+use crate::reply::{self, Answer, Refusal, Say};
 use crate::request::Asked;
+use crate::rights::{Routes, delete, get, post};
 use crate::{Admin, health};
 
-pub(crate) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/", get(active))
-        .route("/{cluster}", get(active_in))
-        .route("/health", get(health_check))
-        .route("/ready", get(ready))
-        .route("/version", get(version))
-        .route("/leaderBroker", get(leader))
-        .route("/internal-configuration", get(internal_configuration))
-        .route("/backlog-quota-check", get(check_quotas))
-        .route("/configuration", get(dynamic_keys))
-        .route("/configuration/values", get(dynamic_values))
-        .route("/configuration/runtime", get(runtime_configuration))
-        .route("/configuration/{key}", delete(forget_dynamic))
-        .route("/configuration/{key}/{value}", post(set_dynamic))
-        .route("/{cluster}/{broker}/ownedNamespaces", get(owned))
+pub(crate) fn routes() -> Routes {
+    let dynamic = Right::Broker(Do::ListDynamicConfigurations);
+    Routes::new()
+        .route("/", get(Right::Broker(Do::ListBrokers), active))
+        .route("/{cluster}", get(Right::Broker(Do::ListBrokers), active_in))
+        .route("/health", get(Right::Broker(Do::HealthCheck), health_check))
+        .route("/ready", get(Right::Open, ready))
+        .route("/shutdown", post(Right::SuperUser, shut_down))
+        .route("/version", get(Right::Open, version))
+        .route("/leaderBroker", get(Right::Broker(Do::GetLeaderBroker), leader))
+        .route("/internal-configuration", get(Right::Broker(Do::GetInternalConfigurationData), internal_configuration))
+        .route("/backlog-quota-check", get(Right::Broker(Do::CheckBacklogQuota), check_quotas))
+        .route("/configuration", get(dynamic, dynamic_keys))
+        .route("/configuration/values", get(dynamic, dynamic_values))
+        .route("/configuration/runtime", get(Right::Broker(Do::ListRuntimeConfigurations), runtime_configuration))
+        .route("/configuration/{key}", delete(Right::Broker(Do::DeleteDynamicConfiguration), forget_dynamic))
+        .route("/configuration/{key}/{value}", post(Right::Broker(Do::UpdateDynamicConfiguration), set_dynamic))
+        .route("/{cluster}/{broker}/ownedNamespaces", get(Right::Broker(Do::ListOwnedNamespaces), owned))
 }
 
-pub(crate) fn status_routes() -> Router<Admin> {
-    Router::new().route("/status.html", get(status))
+pub(crate) fn status_routes() -> Routes {
+    Routes::new().route("/status.html", get(Right::Public, status))
 }
 
 async fn active(State(admin): State<Admin>) -> Answer {
@@ -42,17 +44,14 @@ async fn active(State(admin): State<Admin>) -> Answer {
 }
 
 /// The brokers of another cluster are asked there; a name that no cluster has counts as the own one.
-async fn active_in(State(admin): State<Admin>, Path(cluster): Path<String>, uri: Uri) -> Answer {
-    let other = match admin.broker.cluster(&cluster).await? {
-        Some(data) if cluster != admin.broker.config().cluster => data.service_url,
-        _ => None,
-    };
-    match other {
-        Some(url) => {
-            let there = format!("{}/admin/v2/brokers{}", url.trim_end_matches('/'), uri.path());
-            Ok((StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, there)]).into_response())
+async fn active_in(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
+    match admin.broker.cluster(&cluster).await? {
+        Some(ClusterData { service_url: Some(url), service_url_tls: url_tls, .. })
+            if cluster != admin.broker.config().cluster =>
+        {
+            Err(Refusal::elsewhere(WebAddress { url, url_tls }))
         }
-        None => active(State(admin)).await,
+        _ => active(State(admin)).await,
     }
 }
 
@@ -88,9 +87,25 @@ async fn check_broker(admin: &Admin, broker: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     if admin.broker.brokers().await?.iter().any(|known| known == broker) {
-        return Err(Refusal::elsewhere(&format!("http://{broker}")));
+        return Err(Refusal::elsewhere(WebAddress { url: format!("http://{broker}"), url_tls: None }));
     }
     Err(Refusal::not_found(format!("Broker id '{broker}' not found in available brokers.")))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ShutdownQuery {
+    max_concurrent_unload_per_sec: Option<i64>,
+}
+
+/// Answers when the stop has begun. Clients always hear what became of their messages first, forced or not.
+async fn shut_down(State(admin): State<Admin>, Asked(query): Asked<ShutdownQuery>) -> Answer {
+    if query.max_concurrent_unload_per_sec.is_some_and(|rate| rate > 0) {
+        return Err(Refusal::not_yet("giving bundles up at a rate (`maxConcurrentUnloadPerSec`) is"));
+    }
+    let stop = admin.settings().stop.ok_or_else(|| Refusal::precondition("this broker has no process of its own"))?;
+    stop();
+    reply::done()
 }
 
 async fn ready() -> Answer {
@@ -124,34 +139,56 @@ async fn internal_configuration(State(admin): State<Admin>) -> Answer {
     }))
 }
 
-/// No key can be changed while the broker runs.
-async fn dynamic_keys() -> Answer {
-    reply::json([""; 0])
+async fn dynamic_keys(State(admin): State<Admin>) -> Answer {
+    reply::json(admin.broker.changing_keys())
 }
 
-async fn dynamic_values() -> Answer {
-    reply::json(Map::new())
+async fn dynamic_values(State(admin): State<Admin>) -> Answer {
+    let mut changed = admin.broker.changed_settings().await?;
+    // Brokers of the original keep more of them there than this one acts on.
+    for (_, value) in changed.iter_mut().filter(|(key, _)| admin.settings().hides(key)) {
+        *value = "****".to_owned();
+    }
+    reply::json(changed)
 }
 
-async fn set_dynamic() -> Answer {
-    Err(Refusal::precondition("Can't update non-dynamic configuration"))
+async fn set_dynamic(State(admin): State<Admin>, Path((key, value)): Path<(String, String)>) -> Answer {
+    let done = admin.broker.change_setting(&key, Some(&value)).await;
+    let reason = "Can't update non-dynamic configuration";
+    done.say(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, reason)?;
+    reply::nothing()
 }
 
-async fn forget_dynamic() -> Answer {
-    Err(Refusal::precondition("Can't delete non-dynamic configuration"))
+async fn forget_dynamic(State(admin): State<Admin>, Path(key): Path<String>) -> Answer {
+    let done = admin.broker.change_setting(&key, None).await;
+    let reason = "Can't delete non-dynamic configuration";
+    done.say(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, reason)?;
+    reply::nothing()
 }
 
 async fn runtime_configuration(State(admin): State<Admin>) -> Answer {
-    let keys: BTreeMap<&str, &str> =
-        admin.settings().runtime.iter().map(|(key, value)| (*key, value.as_str())).collect();
+    let changes = admin.broker.changes_in_force();
+    let at_start = admin.settings().runtime.iter().map(|(key, value)| (*key, value.as_str()));
+    let mut keys: BTreeMap<&str, &str> = at_start.collect();
+    keys.extend(changes.iter().map(|(key, value)| (key.as_str(), value.as_str())));
     reply::json(keys)
 }
 
 async fn owned(State(admin): State<Admin>, Path((_, broker)): Path<(String, String)>) -> Answer {
     check_broker(&admin, &broker).await?;
-    let status = json!({ "broker_assignment": "shared", "is_controlled": false, "is_active": true });
-    let owned: BTreeMap<String, _> =
-        admin.broker.owned_bundles().into_iter().map(|bundle| (bundle, status.clone())).collect();
+    let (isolation, mut owned) = (admin.broker.isolation().await?, BTreeMap::new());
+    for bundle in admin.broker.owned_bundles() {
+        let rule = bundle.rsplit_once('/').and_then(|(namespace, _)| isolation.of(namespace));
+        let assignment = match rule {
+            Some(rule) if rule.is_primary(&broker) => "primary",
+            Some(rule) if rule.is_secondary(&broker) => "secondary",
+            Some(_) | None => "shared",
+        };
+        owned.insert(
+            bundle,
+            json!({ "broker_assignment": assignment, "is_controlled": rule.is_some(), "is_active": true }),
+        );
+    }
     reply::json(owned)
 }
 

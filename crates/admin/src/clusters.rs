@@ -1,33 +1,29 @@
 //! Clusters: their URLs, kept for tools; nothing connects to other clusters yet, so what would need that is refused.
 
-use axum::Router;
+use access::Right;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::get;
 use broker::BrokerErrorKind as Kind;
 use broker::door::ClusterData;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::Admin;
+use crate::absent::missing;
 use crate::reply::{self, Answer, Refusal, Say};
 use crate::request::Body;
+use crate::rights::{Routes, get};
+use crate::{Admin, placement};
 
-pub(crate) fn routes() -> Router<Admin> {
-    let isolation = "/{cluster}/namespaceIsolationPolicies";
-    Router::new()
-        .route("/", get(list))
-        .route("/{cluster}", get(read).put(create).post(update).delete(remove))
-        .route("/{cluster}/peers", get(peers).post(set_peers))
-        .route("/{cluster}/migrate", get(migration).post(refuse_migration))
-        .route("/{cluster}/failureDomains", get(failure_domains))
-        .route("/{cluster}/failureDomains/{domain}", get(failure_domain).post(refuse_domain).delete(remove_domain))
-        .route(isolation, get(isolation_policies))
-        .route(&format!("{isolation}/brokers"), get(isolation_policies))
-        .route(&format!("{isolation}/brokers/{{broker}}"), get(isolation_policy))
+pub(crate) fn routes() -> Routes {
+    use Right::SuperUser;
+    Routes::new()
+        .route("/", get(Right::Open, list))
         .route(
-            &format!("{isolation}/{{policy}}"),
-            get(isolation_policy).post(refuse_isolation).delete(isolation_policy),
+            "/{cluster}",
+            get(SuperUser, read).put(SuperUser, create).post(SuperUser, update).delete(SuperUser, remove),
         )
+        .route("/{cluster}/peers", get(SuperUser, peers).post(SuperUser, set_peers))
+        .route("/{cluster}/migrate", get(SuperUser, migration).post(SuperUser, missing("cluster migration is")))
+        .merge(placement::of_clusters())
 }
 
 /// The original's fields beside the URLs; others are not taken from requests.
@@ -170,53 +166,4 @@ async fn set_peers(State(admin): State<Admin>, Path(cluster): Path<String>, body
 /// No cluster can be migrated in this version, so none has such policies.
 async fn migration() -> Answer {
     Err(Refusal::not_found("Cluster does not exist"))
-}
-
-async fn refuse_migration() -> Answer {
-    Err(Refusal::not_yet("cluster migration is"))
-}
-
-async fn check_cluster(admin: &Admin, cluster: &str) -> Result<(), Refusal> {
-    match admin.broker.cluster(cluster).await? {
-        Some(_) => Ok(()),
-        None => Err(Refusal::precondition(format!("Cluster {cluster} does not exist."))),
-    }
-}
-
-async fn failure_domains() -> Answer {
-    reply::json(Map::new())
-}
-
-async fn failure_domain(State(admin): State<Admin>, Path((cluster, domain)): Path<(String, String)>) -> Answer {
-    check_cluster(&admin, &cluster).await?;
-    Err(Refusal::not_found(format!("Domain {domain} for cluster {cluster} does not exist")))
-}
-
-async fn refuse_domain() -> Answer {
-    Err(Refusal::not_yet("failure domains are"))
-}
-
-async fn remove_domain(State(admin): State<Admin>, Path((cluster, domain)): Path<(String, String)>) -> Answer {
-    check_cluster(&admin, &cluster).await?;
-    Err(Refusal::not_found(format!("Domain-name {domain} or cluster {cluster} does not exist")))
-}
-
-async fn no_isolation(admin: &Admin, cluster: &str) -> Answer {
-    // Here the original says 404 where it says 412 for domains.
-    check_cluster(admin, cluster)
-        .await
-        .map_err(|refusal| refusal.instead_of(StatusCode::PRECONDITION_FAILED, StatusCode::NOT_FOUND))?;
-    Err(Refusal::not_found(format!("NamespaceIsolationPolicies for cluster {cluster} does not exist")))
-}
-
-async fn isolation_policies(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
-    no_isolation(&admin, &cluster).await
-}
-
-async fn isolation_policy(State(admin): State<Admin>, Path((cluster, _)): Path<(String, String)>) -> Answer {
-    no_isolation(&admin, &cluster).await
-}
-
-async fn refuse_isolation() -> Answer {
-    Err(Refusal::not_yet("isolation policies are"))
 }

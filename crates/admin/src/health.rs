@@ -1,15 +1,15 @@
 //! The health check: metadata can be written, and a message goes through this broker's own topic and its storage.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use broker::Broker;
-use broker::door::{NewProducer, Outgoing, Peer, Publish, TopicName};
+use broker::door::{NewProducer, Outgoing, Publish, TopicName};
 use bytes::Bytes;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
 
+use crate::producing::new_producer;
 use crate::reply::Refusal;
 
 /// The original's client gives up after as long.
@@ -33,23 +33,8 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
     let topic =
         TopicName::parse(&name).map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let outbox = broker.new_outbox();
-    let request = NewProducer {
-        topic,
-        producer_id: 0,
-        name: None,
-        epoch: 0,
-        user_provided_name: false,
-        access_mode: Default::default(),
-        topic_epoch: None,
-        encrypted: false,
-        metadata: BTreeMap::new(),
-        schema: None,
-        initial_subscription: None,
-        supports_partial_producer: false,
-        queued: None,
-        peer: Peer::default(),
-        outbox: outbox.clone(),
-    };
+    // Its message is no secret, also where all others have to be encrypted.
+    let request = NewProducer { encrypted: true, ..new_producer(topic, outbox.clone()) };
     let (producer, created) = broker.create_producer(request).await?;
     let (payload, payload_crc) = message(&created.name)?;
     producer.send(Publish {
@@ -59,6 +44,7 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
         payload,
         payload_crc,
         is_chunk: false,
+        is_transactional: false,
     });
     let mut answers = Vec::new();
     let result = loop {

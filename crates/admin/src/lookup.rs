@@ -1,70 +1,53 @@
 //! Lookup over HTTP.
 
-use axum::Router;
-use axum::extract::{Path, State};
+use access::{NamespaceOperation, Right, TopicOperation};
+use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::routing::get;
 use broker::BrokerErrorKind as Kind;
-use broker::door::TopicName;
 use serde::Deserialize;
 use serde_json::json;
 use tracing::warn;
 
 use crate::Admin;
+use crate::path::Topic;
 use crate::reply::{self, Answer, Refusal, Say};
-use crate::request::Asked;
+use crate::request::{Asked, flag};
+use crate::rights::{Routes, get};
 
-pub(crate) fn routes() -> Router<Admin> {
+pub(crate) fn routes() -> Routes {
     let topic = "/v2/topic/{domain}/{tenant}/{namespace}/{topic}";
-    // Names of the old form, with a cluster in them.
-    let old_topic = "/v2/destination/{domain}/{tenant}/{cluster}/{namespace}/{topic}";
-    Router::new()
-        .route(topic, get(lookup))
-        .route(&format!("{topic}/bundle"), get(bundle))
-        .route(old_topic, get(lookup))
-        .route(&format!("{old_topic}/bundle"), get(bundle))
-}
-
-#[derive(Deserialize)]
-struct Parts {
-    domain: String,
-    tenant: String,
-    cluster: Option<String>,
-    namespace: String,
-    topic: String,
-}
-
-impl Parts {
-    fn name(&self) -> Result<TopicName, Refusal> {
-        let Self { domain, tenant, cluster, namespace, topic } = self;
-        let namespace = match cluster {
-            Some(cluster) => format!("{cluster}/{namespace}"),
-            None => namespace.clone(),
-        };
-        TopicName::parse(&format!("{domain}://{tenant}/{namespace}/{topic}"))
-            .map_err(|_| Refusal::precondition("Topic name is not valid"))
-    }
+    Routes::new()
+        .route(topic, get(Right::Topic(TopicOperation::Lookup), lookup))
+        .route(&format!("{topic}/bundle"), get(Right::Namespace(NamespaceOperation::GetBundle), bundle))
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct LookupQuery {
     listener_name: Option<String>,
+    #[serde(default, deserialize_with = "flag")]
+    authoritative: Option<bool>,
 }
 
 async fn lookup(
     State(admin): State<Admin>,
-    Path(parts): Path<Parts>,
+    Topic(topic): Topic,
     Asked(query): Asked<LookupQuery>,
     headers: HeaderMap,
 ) -> Answer {
     let named = headers.get("X-Pulsar-ListenerName").and_then(|name| name.to_str().ok());
-    let owner = admin.broker.lookup(&parts.name()?).await;
+    let owner = match query.authoritative {
+        Some(true) => admin.broker.lookup_as_chosen(&topic).await,
+        Some(false) | None => admin.broker.lookup(&topic).await,
+    };
     if let Err(error) = &owner
         && error.kind == Kind::NotAllowed
     {
         let client = headers.get(header::USER_AGENT).and_then(|name| name.to_str().ok()).unwrap_or_default();
-        warn!(client, "refused a client that is built with transactions (`enableTransaction`): this version has none");
+        warn!(
+            client,
+            "refused a client that is built with transactions (`enableTransaction`): transactionCoordinatorEnabled is false"
+        );
         // The one code after which clients do not try again.
         return Err(Refusal::not_found(error.message.clone()));
     }
@@ -90,7 +73,7 @@ async fn lookup(
     reply::json(answer)
 }
 
-async fn bundle(State(admin): State<Admin>, Path(parts): Path<Parts>) -> Answer {
-    let range = admin.broker.bundle_of(&parts.name()?).await;
+async fn bundle(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
+    let range = admin.broker.bundle_of(&topic).await;
     reply::word(range.say(Kind::TopicNotFound, StatusCode::NOT_FOUND, "Namespace not found")?)
 }

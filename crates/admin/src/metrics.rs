@@ -3,21 +3,29 @@
 //! The numbers of all topics are gathered first (a few hundred bytes for each); the text, which is some kilobytes for each,
 //! is written piece by piece as fast as the reader takes it.
 
+mod bundles;
 mod families;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use axum::Router;
+use access::Right;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use broker::stats::{ConsumerMetrics, MetricsDetail, QuotaChecks, SubscriptionMetrics, TopicMetrics};
+use broker::door::CoordinatorStats;
+use broker::stats::{
+    ConsumerMetrics, MetricsDetail, PUBLISH_US, PublishCounts, QuotaChecks, ShardMetrics, StorageMetrics,
+    SubscriptionMetrics, TopicMetrics,
+};
 use bytes::Bytes;
+use serde_json::{Value, json};
 
 use crate::Admin;
+use crate::reply::{self, Answer};
+use crate::rights::{Routes, get};
 
 use self::families::{FAMILIES, Family, Number, Place, QUOTA_TYPES};
 
@@ -34,8 +42,8 @@ pub struct Sample {
 /// A piece of the answer is sent when it is about this long.
 const PIECE_BYTES: usize = 64 << 10;
 
-pub(crate) fn routes() -> Router<Admin> {
-    Router::new().route("/metrics", get(redirect)).route("/metrics/", get(scrape))
+pub(crate) fn routes() -> Routes {
+    Routes::new().route("/metrics", get(Right::Public, redirect)).route("/metrics/", get(Right::Public, scrape))
 }
 
 async fn redirect() -> Response {
@@ -45,7 +53,7 @@ async fn redirect() -> Response {
 async fn scrape(State(admin): State<Admin>) -> Response {
     let settings = admin.settings();
     let detail = MetricsDetail { consumers: settings.consumer_metrics, producers: settings.producer_metrics };
-    let topics = admin.broker.topic_metrics(detail).await;
+    let ShardMetrics { topics, publishes, recent_publishes } = admin.broker.topic_metrics(detail).await;
     let mut page = Page { text: String::with_capacity(16 << 10), cluster: admin.broker.config().cluster.clone() };
     for sample in (admin.inner.samples)() {
         let labels: Vec<(&str, &str)> = sample.labels.iter().map(|(name, text)| (*name, text.as_str())).collect();
@@ -54,16 +62,77 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     }
     page.version(settings.version);
     page.broker(&topics);
+    page.cache(&topics);
+    page.publishes(&publishes, &recent_publishes);
     page.quota_checks(&admin.broker.backlog_quota_checks());
     page.topics_of_namespaces(&topics);
+    let coordinators = admin.broker.running_coordinators().await;
+    page.older_names(&coordinators);
+    page.transactions(&coordinators, &topics, settings.topic_metrics);
+    if settings.bundle_metrics {
+        page.bundles(&admin.broker, &topics).await;
+    }
     let (topics, place) =
         if settings.topic_metrics { (topics, Place::Topic) } else { (by_namespace(topics), Place::Namespace) };
     let pieces =
         futures_util::stream::unfold(Writing { page, topics, place, family: 0, topic: 0 }, |mut writing| async {
+            // A reader that keeps up would else have the thread of all requests to itself.
+            tokio::task::yield_now().await;
             let piece = writing.next_piece()?;
             Some((Ok::<Bytes, std::convert::Infallible>(piece), writing))
         });
     ([(header::CONTENT_TYPE, "text/plain;charset=utf-8")], Body::from_stream(pieces)).into_response()
+}
+
+/// `monitoring-metrics`: the older form, in JSON. One group for the entry cache, one for connections, and one for each namespace.
+pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
+    let topics = admin.broker.topic_metrics(MetricsDetail::default()).await.topics;
+    let (count, namespaces) = (topics.len(), by_namespace(topics));
+    let mut all = StorageMetrics::default();
+    namespaces.iter().filter_map(|sum| sum.storage.as_ref()).for_each(|one| all.merge(one));
+    let cache = json!({
+        "brk_ml_count": count,
+        "brk_ml_cache_used_size": namespaces.iter().map(|sum| sum.cached_bytes).sum::<u64>(),
+        "brk_ml_cache_evictions": all.evicted,
+        "brk_ml_cache_hits_rate": all.cached.entries,
+        "brk_ml_cache_hits_throughput": all.cached.bytes,
+        "brk_ml_cache_misses_rate": all.fetched.entries,
+        "brk_ml_cache_misses_throughput": all.fetched.bytes,
+    });
+    let mut groups = vec![json!({ "metrics": cache, "dimensions": {} })];
+    let of_connections = (admin.inner.samples)()
+        .into_iter()
+        .filter(|sample| sample.labels.iter().any(|(_, text)| text == "broker_connection"));
+    let connections: Value =
+        of_connections.map(|sample| (sample.name.replace("pulsar_", "brk_"), sample.value as u64)).collect();
+    let config = admin.broker.config();
+    let (host, _) = config.broker_id.rsplit_once(':').unwrap_or_default();
+    let dimensions = json!({ "broker": host, "cluster": config.cluster, "metric": "broker_connection" });
+    groups.push(json!({ "metrics": connections, "dimensions": dimensions }));
+    let idle = StorageMetrics::default();
+    for sum in &namespaces {
+        let storage = sum.storage.as_ref().unwrap_or(&idle);
+        let metrics = json!({
+            "brk_in_rate": sum.rate_in,
+            "brk_in_tp_rate": sum.throughput_in,
+            "brk_out_rate": sum.rate_out,
+            "brk_out_tp_rate": sum.throughput_out,
+            "brk_storage_size": sum.storage_size,
+            "brk_no_of_producers": sum.producers,
+            "brk_no_of_subscriptions": sum.subscriptions,
+            "brk_no_of_consumers": sum.consumers,
+            "brk_msg_backlog": sum.backlog,
+            "brk_ml_NumberOfMessagesInBacklog": sum.backlog,
+            "brk_ml_StoredMessagesSize": sum.storage_size,
+            "brk_ml_AddEntryMessagesRate": storage.write_rate,
+            "brk_ml_AddEntrySucceed": storage.write_latency_us.count(),
+            "brk_ml_ReadEntriesRate": storage.cached.entries + storage.fetched.entries,
+            "brk_ml_ReadEntriesBytesRate": storage.cached.bytes + storage.fetched.bytes,
+            "brk_ml_ReadEntriesOpsCacheMissesRate": storage.fetched.entries,
+        });
+        groups.push(json!({ "metrics": metrics, "dimensions": { "namespace": namespace(&sum.topic) } }));
+    }
+    reply::json(Value::Array(groups))
 }
 
 /// How far the text has come.
@@ -122,6 +191,25 @@ impl Page {
     fn version(&mut self, version: &str) {
         self.family("pulsar_version_info", "gauge");
         self.value("pulsar_version_info", &[("version", version), ("commit", "")], Number::Whole(1));
+        // Dashboards fill their menus of brokers from it.
+        self.family("jvm_info", "gauge");
+        self.value("jvm_info", &[("runtime", "hulse")], Number::Whole(1));
+    }
+
+    /// Counters of coordinators as dashboards call them.
+    fn older_names(&mut self, coordinators: &BTreeMap<u64, CoordinatorStats>) {
+        if coordinators.is_empty() {
+            return;
+        }
+        for (index, name) in ["created", "committed", "aborted", "timeout", "append_log"].iter().enumerate() {
+            let name = format!("pulsar_txn_{name}_count");
+            self.family(&name, "gauge");
+            for (id, CoordinatorStats { counters, .. }) in coordinators {
+                let all =
+                    [counters.created, counters.committed, counters.aborted, counters.timed_out, counters.records];
+                self.value(&name, &[("coordinator_id", &id.to_string())], all[index].into());
+            }
+        }
     }
 
     fn broker(&mut self, topics: &[TopicMetrics]) {
@@ -150,6 +238,49 @@ impl Page {
             let evictions: u64 = topics.iter().map(|topic| topic.backlog_quota.evictions[index]).sum();
             self.value(name, label, evictions.into());
         }
+    }
+
+    /// Of the entry caches of all topics together.
+    fn cache(&mut self, topics: &[TopicMetrics]) {
+        let mut all = StorageMetrics::default();
+        topics.iter().filter_map(|topic| topic.storage.as_ref()).for_each(|one| all.merge(one));
+        let used: u64 = topics.iter().map(|topic| topic.cached_bytes).sum();
+        for (name, value) in [
+            ("pulsar_ml_cache_used_size", used.into()),
+            ("pulsar_ml_cache_evictions", all.evicted.into()),
+            ("pulsar_ml_cache_hits_rate", all.cached.entries.into()),
+            ("pulsar_ml_cache_hits_throughput", all.cached.bytes.into()),
+            ("pulsar_ml_cache_misses_rate", all.fetched.entries.into()),
+            ("pulsar_ml_cache_misses_throughput", all.fetched.bytes.into()),
+            ("pulsar_ml_count", Number::Whole(topics.len() as i64)),
+        ] {
+            self.family(name, "gauge");
+            self.value(name, &[], value);
+        }
+    }
+
+    /// As the original's summary of the last window, also under the name that dashboards ask for, and as a histogram that
+    /// may be added up over brokers.
+    fn publishes(&mut self, all: &PublishCounts, recent: &PublishCounts) {
+        for name in ["pulsar_broker_publish_latency", "pulsar_instance_publish_latency"] {
+            self.family(name, "summary");
+            for part in [0.0, 0.5, 0.95, 0.99, 0.999, 0.9999, 1.0] {
+                let ms = recent.quantile(part).map_or(f64::NAN, |us| us as f64 / 1000.0);
+                self.value(name, &[("quantile", &format!("{part:?}"))], Number::Real(ms));
+            }
+            self.value(&format!("{name}_count"), &[], all.counts.iter().sum::<u64>().into());
+            self.value(&format!("{name}_sum"), &[], (all.sum_us as f64 / 1000.0).into());
+        }
+        let name = "hulse_publish_latency_seconds";
+        self.family(name, "histogram");
+        let mut up_to = 0;
+        for (range, count) in all.counts.iter().enumerate() {
+            up_to += count;
+            let bound = PUBLISH_US.get(range).map_or("+Inf".to_owned(), |us| format!("{:?}", *us as f64 / 1e6));
+            self.value(&format!("{name}_bucket"), &[("le", &bound)], up_to.into());
+        }
+        self.value(&format!("{name}_count"), &[], up_to.into());
+        self.value(&format!("{name}_sum"), &[], (all.sum_us as f64 / 1e6).into());
     }
 
     fn quota_checks(&mut self, checks: &QuotaChecks) {
@@ -183,6 +314,11 @@ impl Page {
         };
         match family {
             Family::Topic(name, of) => self.value(name, base, of(topic)),
+            Family::Storage(name, of) => {
+                if let Some(storage) = &topic.storage {
+                    self.value(name, base, of(storage));
+                }
+            }
             Family::Quotas(name, of) => {
                 for (label, value) in QUOTA_TYPES.iter().zip(of(topic)) {
                     self.value_with(name, base, label, value.into());
@@ -253,6 +389,10 @@ fn by_namespace(topics: Vec<TopicMetrics>) -> Vec<TopicMetrics> {
         sum.backlog += topic.backlog;
         sum.backlog_size += topic.backlog_size;
         sum.backlog_quota.add(&topic.backlog_quota);
+        sum.cached_bytes += topic.cached_bytes;
+        if let Some(storage) = &topic.storage {
+            sum.storage.get_or_insert_default().merge(storage);
+        }
         sum.topic = topic.topic;
     }
     let average = |mut sum: TopicMetrics| {
@@ -306,6 +446,7 @@ mod tests {
         let topic = |index| TopicMetrics {
             topic: format!("persistent://public/default/topic-{index}"),
             msg_in: index,
+            storage: Some(StorageMetrics::default()),
             subscription_metrics: vec![SubscriptionMetrics { subscription: "s".to_owned(), ..Default::default() }],
             ..TopicMetrics::default()
         };

@@ -1,38 +1,80 @@
 //! Namespaces: made, listed, deleted, and what is done to all their topics. Their policies are in `policies`.
 
-use axum::Router;
+use access::{Access, Caller, NamespaceOperation as Do, PolicyName, Right, TenantOperation, TopicOperation};
+use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::{get, post, put};
 use broker::BrokerErrorKind as Kind;
-use broker::door::{Domain, NamespaceName, TopicName, TopicsMode};
+use broker::door::{Domain, NamespaceName, Object, TopicName, TopicsMode};
+use pulsar_proto::topic_name::decode_form;
 use serde::Deserialize;
+use serde_json::{Map, json};
 
 use crate::reply::{self, Answer, Refusal, Say};
 use crate::request::{Asked, Body, ForceQuery, flag};
-use crate::{Admin, path, permissions, policies};
+use crate::rights::{Routes, delete, get, post, put, require};
+use crate::{Admin, absent, path, permissions, placement, policies, resource_groups};
 
-pub(crate) fn routes() -> Router<Admin> {
-    Router::new()
+/// Where namespaces of the old form lie that are replicated.
+pub(crate) const GLOBAL: &str = "global";
+
+pub(crate) fn routes() -> Routes {
+    let (unsubscribing, clearing) = (Right::Namespace(Do::Unsubscribe), Right::Namespace(Do::ClearBacklog));
+    Routes::new()
         .merge(policies::routes())
+        .merge(placement::of_namespaces())
+        .merge(absent::of_namespaces())
+        .merge(resource_groups::of_namespaces())
         .merge(permissions::namespace_routes())
-        .route("/{tenant}", get(list))
-        .route("/{tenant}/{namespace}", get(read).put(create).delete(remove))
-        .route("/{tenant}/{namespace}/topics", get(topics))
-        .route("/{tenant}/{namespace}/bundles", get(bundles))
-        .route("/{tenant}/{namespace}/unload", put(unload))
-        .route("/{tenant}/{namespace}/{bundle}/unload", put(unload_bundle))
-        .route("/{tenant}/{namespace}/clearBacklog", post(clear_backlog))
-        .route("/{tenant}/{namespace}/clearBacklog/{subscription}", post(clear_backlog))
-        .route("/{tenant}/{namespace}/unsubscribe/{subscription}", post(unsubscribe))
-        .route("/{tenant}/{namespace}/{bundle}/clearBacklog", post(clear_backlog))
-        .route("/{tenant}/{namespace}/{bundle}/clearBacklog/{subscription}", post(clear_backlog))
-        .route("/{tenant}/{namespace}/{bundle}/unsubscribe/{subscription}", post(unsubscribe))
+        .route("/{tenant}", get(Right::Tenant(TenantOperation::ListNamespaces), list))
+        .route(
+            "/{tenant}/{namespace}",
+            get(Right::NamespacePolicy(PolicyName::All, Access::Read), read)
+                .put(Right::Tenant(TenantOperation::CreateNamespace), create)
+                .delete(Right::Tenant(TenantOperation::DeleteNamespace), remove),
+        )
+        .route("/{tenant}/{namespace}/topics", get(Right::Namespace(Do::GetTopics), topics))
+        .route("/{tenant}/{namespace}/bundles", get(Right::Namespace(Do::GetBundle), bundles))
+        .route("/{tenant}/{namespace}/unload", put(Right::SuperUser, unload))
+        .route(
+            "/{tenant}/{namespace}/{bundle}",
+            delete(Right::Namespace(Do::DeleteBundle), remove_bundle).get(Right::Open, placement::members),
+        )
+        .route(
+            "/{tenant}/{namespace}/{bundle}/topicHashPositions",
+            get(Right::NamespacePolicy(PolicyName::Persistence, Access::Read), hash_positions),
+        )
+        .route("/{tenant}/{namespace}/{bundle}/unload", put(Right::SuperUser, unload_bundle))
+        .route("/{tenant}/{namespace}/clearBacklog", post(clearing, clear_backlog))
+        .route("/{tenant}/{namespace}/clearBacklog/{subscription}", post(clearing, clear_backlog))
+        .route("/{tenant}/{namespace}/unsubscribe/{subscription}", post(unsubscribing, unsubscribe))
+        .route("/{tenant}/{namespace}/{bundle}/clearBacklog", post(clearing, clear_backlog))
+        .route("/{tenant}/{namespace}/{bundle}/clearBacklog/{subscription}", post(clearing, clear_backlog))
+        .route("/{tenant}/{namespace}/{bundle}/unsubscribe/{subscription}", post(unsubscribing, unsubscribe))
+}
+
+/// Of the first admin REST alone.
+pub(crate) fn old_routes() -> Routes {
+    Routes::new().route("/{tenant}/{cluster}", get(Right::Tenant(TenantOperation::ListNamespaces), of_cluster))
 }
 
 async fn list(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer {
     let names = admin.broker.namespaces(&tenant).await;
     reply::json(names.say(Kind::NotFound, StatusCode::NOT_FOUND, "Tenant not found")?)
+}
+
+/// Those of the old form that lie in one cluster.
+pub(crate) async fn of_cluster(State(admin): State<Admin>, Path((tenant, cluster)): Names) -> Answer {
+    if admin.broker.cluster(&cluster).await?.is_none() {
+        return Err(Refusal::not_found("Cluster does not exist"));
+    }
+    let mut names = match admin.broker.namespaces(&tenant).await {
+        Err(error) if error.kind == Kind::NotFound => Vec::new(),
+        names => names?,
+    };
+    let start = format!("{tenant}/{cluster}/");
+    names.retain(|name| name.starts_with(&start));
+    reply::json(names)
 }
 
 type Names = Path<(String, String)>;
@@ -43,19 +85,24 @@ async fn read(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> A
 
 async fn create(State(admin): State<Admin>, Path((tenant, namespace)): Names, body: Body) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
-    let policies = policies::taken(body)?;
+    let policies = match name.cluster() {
+        Some(_) => policies::taken(body.or_bundles())?,
+        None => policies::taken(body)?,
+    };
     let Some(info) = admin.broker.tenant(&tenant).await? else {
         return Err(Refusal::not_found("Tenant does not exist"));
     };
+    // The clusters of the tenant are the limit of what its namespaces may ask for.
+    let own = name.cluster().filter(|cluster| *cluster != GLOBAL);
+    let replicated = policies.iter().flat_map(|policies| &policies.replication_clusters).map(String::as_str);
+    let is_allowed = |cluster: &str| info.allowed_clusters.iter().any(|allowed| allowed == cluster);
+    if let Some(foreign) = own.into_iter().chain(replicated).find(|cluster| !is_allowed(cluster)) {
+        let reason = format!("Cluster [{foreign}] is not in the list of allowed clusters list for tenant [{tenant}]");
+        return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
+    }
     if let Some(policies) = &policies {
-        // The clusters of the tenant are the limit of what its namespaces may ask for.
-        let clusters = &policies.replication_clusters;
-        if let Some(foreign) = clusters.iter().find(|cluster| !info.allowed_clusters.contains(cluster)) {
-            let reason =
-                format!("Cluster [{foreign}] is not in the list of allowed clusters list for tenant [{tenant}]");
-            return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
-        }
         policies::check(policies, &admin.broker.config().cluster)?;
+        policies::values::check_bookies(&admin, None, policies.persistence.as_ref())?;
     }
     let too_many = format!("Exceed the maximum number of namespace in tenant :{tenant}");
     let created = admin.broker.create_namespace(&name, policies).await.map_err(|error| match error.kind {
@@ -75,7 +122,7 @@ async fn remove(
     Path((tenant, namespace)): Names,
     Asked(query): Asked<ForceQuery>,
 ) -> Answer {
-    if query.force() && !admin.settings().force_delete_namespace_allowed {
+    if query.force() && !admin.broker.settings().force_delete_namespace_allowed {
         let reason = "Broker doesn't allow forced deletion of namespaces";
         return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
     }
@@ -158,11 +205,34 @@ async fn unload(State(admin): State<Admin>, Path((tenant, namespace)): Names) ->
     reply::done()
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct UnloadQuery {
+    #[serde(default)]
+    destination_broker: String,
+}
+
 async fn unload_bundle(
     State(admin): State<Admin>,
     Path((tenant, namespace, bundle)): Path<(String, String, String)>,
+    Asked(query): Asked<UnloadQuery>,
 ) -> Answer {
-    admin.broker.unload_bundle(&path::namespace(&tenant, &namespace)?, &bundle).await?;
+    let name = path::namespace(&tenant, &namespace)?;
+    match query.destination_broker.trim().trim_start_matches("http://").trim_start_matches("https://") {
+        "" => admin.broker.unload_bundle(&name, &bundle).await?,
+        broker => admin.broker.move_bundle(&name, &bundle, broker).await?,
+    }
+    reply::done()
+}
+
+/// Other brokers ask for this when they delete the namespace.
+async fn remove_bundle(
+    State(admin): State<Admin>,
+    Path((tenant, namespace, bundle)): Path<(String, String, String)>,
+    Asked(query): Asked<ForceQuery>,
+) -> Answer {
+    let done = admin.broker.delete_bundle(&path::namespace(&tenant, &namespace)?, &bundle, query.force()).await;
+    done.say(Kind::PreconditionFailed, StatusCode::CONFLICT, "Cannot delete non empty bundle")?;
     reply::done()
 }
 
@@ -200,6 +270,28 @@ impl Many {
         Ok(topics)
     }
 
+    /// Each subscription that is meant, if the caller may do that to all of them: some may be kept for other roles.
+    async fn subscriptions(
+        &self,
+        admin: &Admin,
+        caller: &Caller,
+        operation: TopicOperation,
+    ) -> Result<Vec<(TopicName, String)>, Refusal> {
+        self.check_bundle(admin).await?;
+        let mut all = Vec::new();
+        for topic in self.topics(admin).await? {
+            let names = match &self.subscription {
+                Some(one) => vec![one.clone()],
+                None => admin.broker.subscriptions(&topic).await?,
+            };
+            for name in names {
+                require(admin, caller, Right::Topic(operation), Object::Subscription(&topic, &name)).await?;
+                all.push((topic.clone(), name));
+            }
+        }
+        Ok(all)
+    }
+
     /// Refuses a range that is no bundle of the namespace.
     async fn check_bundle(&self, admin: &Admin) -> Result<(), Refusal> {
         let Some(range) = &self.bundle else { return Ok(()) };
@@ -220,28 +312,50 @@ fn if_there(result: Result<(), broker::BrokerError>) -> Result<(), Refusal> {
     }
 }
 
-async fn clear_backlog(State(admin): State<Admin>, Path(many): Path<Many>) -> Answer {
-    many.check_bundle(&admin).await?;
-    for topic in many.topics(&admin).await? {
-        let subscriptions = match &many.subscription {
-            Some(one) => vec![one.clone()],
-            None => admin.broker.subscriptions(&topic).await?,
-        };
-        for subscription in subscriptions {
-            if_there(admin.broker.skip_all(&topic, &subscription).await)?;
-        }
+async fn clear_backlog(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Path(many): Path<Many>,
+) -> Answer {
+    for (topic, subscription) in many.subscriptions(&admin, &caller, TopicOperation::Skip).await? {
+        if_there(admin.broker.skip_all(&topic, &subscription).await)?;
     }
     reply::done()
 }
 
-async fn unsubscribe(State(admin): State<Admin>, Path(many): Path<Many>) -> Answer {
-    let subscription = many.subscription.clone().unwrap_or_default();
-    if subscription.starts_with("pulsar.repl") {
+async fn unsubscribe(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Path(many): Path<Many>,
+) -> Answer {
+    if many.subscription.as_ref().is_some_and(|name| name.starts_with("pulsar.repl")) {
         return Err(Refusal::precondition("Cannot unsubscribe a replication cursor"));
     }
-    many.check_bundle(&admin).await?;
-    for topic in many.topics(&admin).await? {
+    for (topic, subscription) in many.subscriptions(&admin, &caller, TopicOperation::Unsubscribe).await? {
         if_there(admin.broker.delete_subscription(&topic, &subscription, false).await)?;
     }
     reply::done()
+}
+
+/// Where the topics of a bundle lie in its range: all, or those that are named, a partitioned one by its partitions.
+async fn hash_positions(
+    State(admin): State<Admin>,
+    Path(many): Path<Many>,
+    Asked(query): Asked<Vec<(String, String)>>,
+) -> Answer {
+    many.check_bundle(&admin).await?;
+    let mut named = Vec::new();
+    for (_, name) in query.iter().filter(|(key, _)| key == "topics") {
+        // The original's client escapes them twice.
+        let name = decode_form(name).filter(|_| !name.contains("://")).unwrap_or(name.into());
+        named.push(TopicName::parse(&name).map_err(|error| Refusal::precondition(error.to_string()))?);
+    }
+    let mut positions = Map::new();
+    for topic in many.topics(&admin).await? {
+        if named.is_empty() || named.contains(&topic) || named.contains(&topic.partitioned_topic()) {
+            positions.insert(topic.to_string(), topic.bundle_hash().into());
+        }
+    }
+    let namespace = format!("{}/{}", many.tenant, many.namespace);
+    reply::json(json!({ "namespace": namespace, "bundle": many.bundle, "topicHashPositions": positions }))
 }

@@ -3,43 +3,61 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use axum::body::{Body, to_bytes};
-use axum::http::{Method, Request, StatusCode, header};
-use broker::door::{Errand, NamespaceName, Neighbours, TopicName};
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use broker::door::{ClientOptions, Errand, NamespaceName, Neighbours, TopicName};
 use broker::stats::StatsDetail;
 use broker::{BrokerError, BrokerErrorKind as Kind};
 use bytes::Bytes;
-use hyper_util::rt::TokioIo;
+use https::escaped;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 
-/// How long another broker may take.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Largest answer that is read: the statistics of a topic with many consumers.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+/// How long another broker may take, and its largest answer: the statistics of a topic with many consumers.
+const LIMITS: https::Limits = https::Limits { time: Duration::from_secs(30), answer_bytes: 64 << 20 };
 
 /// Other brokers, of whichever make, over HTTP.
-pub(crate) struct OverHttp;
+pub(crate) struct OverHttp {
+    /// Whom this broker believes, and what it shows to be let in.
+    pub(crate) options: ClientOptions,
+}
 
 #[async_trait]
 impl Neighbours for OverHttp {
+    fn client_options(&self) -> ClientOptions {
+        self.options.clone()
+    }
+
     async fn send(&self, url: &str, topic: &TopicName, errand: &Errand) -> Result<Value, BrokerError> {
         let (method, rest, body) = request(errand);
-        let namespace = topic.namespace();
-        let name = escaped(topic.local_name());
-        let path = format!("/admin/v2/{}/{}/{name}{rest}", topic.domain().as_str(), namespace.as_str());
-        ask(url, method, &path, body).await
+        let (root, namespace) = (root(&topic.namespace()), topic.namespace_str());
+        let path = format!("{root}/{}/{namespace}/{}{rest}", topic.domain(), escaped(topic.local_name()));
+        self.ask(url, method, &path, body).await
+    }
+
+    async fn take_bundle(&self, url: &str, topic: &TopicName) -> Result<(), BrokerError> {
+        let kind = if topic.cluster().is_some() { "destination" } else { "topic" };
+        let path = format!("/lookup/v2/{kind}/{}?authoritative=true", topic.rest_path());
+        self.ask(url, Method::GET, &path, Value::Null).await.map(drop)
     }
 
     async fn unload_bundle(&self, url: &str, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError> {
-        let path = format!("/admin/v2/namespaces/{}/{range}/unload", namespace.as_str());
-        ask(url, Method::PUT, &path, Value::Null).await.map(drop)
+        let path = format!("{}/namespaces/{namespace}/{range}/unload", root(namespace));
+        self.ask(url, Method::PUT, &path, Value::Null).await.map(drop)
     }
+
+    async fn delete_bundle(&self, url: &str, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError> {
+        let path = format!("{}/namespaces/{namespace}/{range}", root(namespace));
+        self.ask(url, Method::DELETE, &path, Value::Null).await.map(drop)
+    }
+}
+
+/// Names with a cluster in them have a REST of their own.
+fn root(namespace: &NamespaceName) -> &'static str {
+    if namespace.cluster().is_some() { "/admin" } else { "/admin/v2" }
 }
 
 /// Method, path behind the topic, and body.
 fn request(errand: &Errand) -> (Method, String, Value) {
-    let subscription = |name: &str| format!("/subscription/{}", escaped(name));
+    let subscription = |name: &str| format!("/subscription/{}", escaped(&escaped(name)));
     let (method, path) = match errand {
         Errand::Stats(StatsDetail { publishers, consumers, backlog_size, earliest_time }) => {
             let query = format!(
@@ -52,7 +70,10 @@ fn request(errand: &Errand) -> (Method, String, Value) {
         Errand::InternalStats => (Method::GET, "/internalStats".to_owned()),
         Errand::Delete { force } => (Method::DELETE, format!("?force={force}")),
         Errand::Unload => (Method::PUT, "/unload".to_owned()),
+        Errand::Compact => (Method::PUT, "/compaction".to_owned()),
         Errand::Terminate => (Method::POST, "/terminate".to_owned()),
+        Errand::Trim => (Method::POST, "/trim".to_owned()),
+        Errand::Truncate => (Method::DELETE, "/truncate".to_owned()),
         Errand::Subscriptions => (Method::GET, "/subscriptions".to_owned()),
         Errand::CreateSubscription { name, start } => {
             let id = json!({
@@ -64,6 +85,9 @@ fn request(errand: &Errand) -> (Method, String, Value) {
         }
         Errand::DeleteSubscription { name, force } => (Method::DELETE, format!("{}?force={force}", subscription(name))),
         Errand::SubscriptionProperties { name } => (Method::GET, format!("{}/properties", subscription(name))),
+        Errand::SetSubscriptionProperties { name, properties } => {
+            return (Method::PUT, format!("{}/properties", subscription(name)), json!(properties));
+        }
         Errand::SkipAll { name } => (Method::POST, format!("{}/skip_all", subscription(name))),
         Errand::ResetToTime { name, time_ms } => {
             (Method::POST, format!("{}/resetcursor/{time_ms}", subscription(name)))
@@ -75,29 +99,35 @@ fn request(errand: &Errand) -> (Method, String, Value) {
     (method, path, Value::Null)
 }
 
-/// A part of a path, with everything escaped that means something there.
-fn escaped(part: &str) -> String {
-    let escape = |byte: u8| match byte {
-        byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => char::from(byte).to_string(),
-        byte => format!("%{byte:02X}"),
-    };
-    part.bytes().map(escape).collect()
-}
-
-async fn ask(url: &str, method: Method, path: &str, body: Value) -> Result<Value, BrokerError> {
-    let unreachable = |error: String| {
-        BrokerError::new(Kind::ServiceNotReady, format!("the broker at {url} does not answer: {error}"))
-    };
-    let exchange = tokio::time::timeout(PATIENCE, exchange(url, method, path, body)).await;
-    let answer = exchange.map_err(|_| unreachable(format!("nothing for {PATIENCE:?}")))?;
-    let (status, body) = answer.map_err(|error| unreachable(error.to_string()))?;
-    let value = if body.is_empty() { Some(Value::Null) } else { serde_json::from_slice(&body).ok() };
-    if status.is_success() {
-        return value
-            .ok_or_else(|| BrokerError::new(Kind::Unknown, format!("the broker at {url} does not answer in JSON")));
+impl OverHttp {
+    pub(crate) async fn ask(&self, url: &str, method: Method, path: &str, body: Value) -> Result<Value, BrokerError> {
+        let address = format!("{}{path}", url.trim_end_matches('/'));
+        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
+        let mut request = https::Request { method, body, ..https::Request::get(&address) };
+        request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let shown = self.options.credentials.authorization().await.map_err(|error| {
+            BrokerError::new(Kind::Unknown, format!("cannot show the broker at {url} who asks: {}", because(&error)))
+        })?;
+        if let Some(shown) = shown.and_then(|shown| HeaderValue::from_str(&shown).ok()) {
+            request.headers.insert(header::AUTHORIZATION, shown);
+        }
+        let answer = https::send(request, LIMITS, self.options.tls.as_ref()).await;
+        let https::Answer { status, body, .. } = answer.map_err(|error| {
+            BrokerError::new(Kind::ServiceNotReady, format!("the broker at {url} does not answer: {}", because(&error)))
+        })?;
+        let value = if body.is_empty() { Some(Value::Null) } else { serde_json::from_slice(&body).ok() };
+        if status.is_success() {
+            return value.ok_or_else(|| {
+                BrokerError::new(Kind::Unknown, format!("the broker at {url} does not answer in JSON"))
+            });
+        }
+        let reason = value.as_ref().and_then(|value| value["reason"].as_str());
+        let reason = reason.unwrap_or(match status {
+            StatusCode::UNAUTHORIZED => "another broker does not let this one in: see brokerClientAuthenticationPlugin",
+            _ => "it gives no reason",
+        });
+        Err(BrokerError::new(kind(status), reason))
     }
-    let reason = value.as_ref().and_then(|value| value["reason"].as_str()).unwrap_or("it gives no reason");
-    Err(BrokerError::new(kind(status), reason))
 }
 
 /// What a refusal means. What a caller does not tell apart is not told apart here.
@@ -113,27 +143,9 @@ fn kind(status: StatusCode) -> Kind {
     }
 }
 
-async fn exchange(
-    url: &str,
-    method: Method,
-    path: &str,
-    body: Value,
-) -> Result<(StatusCode, Bytes), Box<dyn std::error::Error + Send + Sync>> {
-    let host = url.strip_prefix("http://").unwrap_or(url).trim_end_matches('/');
-    let stream = TcpStream::connect(host).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    // Ends with the sender below; what goes wrong is told to the request.
-    tokio::spawn(connection);
-    let body = if body.is_null() { Body::empty() } else { Body::from(body.to_string()) };
-    let request = Request::builder()
-        .method(method)
-        .uri(path)
-        .header(header::HOST, host)
-        .header(header::CONTENT_TYPE, "application/json")
-        .body(body)?;
-    let answer = sender.send_request(request).await?;
-    let status = answer.status();
-    Ok((status, to_bytes(Body::new(answer.into_body()), MAX_ANSWER_BYTES).await?))
+/// The innermost cause, which says most.
+fn because(error: &dyn std::error::Error) -> String {
+    std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string()
 }
 
 #[cfg(test)]
@@ -145,8 +157,11 @@ mod tests {
         let name = || "a b/c".to_owned();
         for (errand, expected) in [
             (Errand::Delete { force: true }, "DELETE ?force=true"),
-            (Errand::SkipAll { name: name() }, "POST /subscription/a%20b%2Fc/skip_all"),
-            (Errand::Expire { name: name(), older_than_seconds: 7 }, "POST /subscription/a%20b%2Fc/expireMessages/7"),
+            (Errand::SkipAll { name: name() }, "POST /subscription/a%2520b%252Fc/skip_all"),
+            (
+                Errand::Expire { name: name(), older_than_seconds: 7 },
+                "POST /subscription/a%2520b%252Fc/expireMessages/7",
+            ),
         ] {
             let (method, path, body) = request(&errand);
             assert_eq!((format!("{method} {path}").as_str(), body), (expected, Value::Null));

@@ -1,19 +1,20 @@
-//! Who may do what: kept and shown. There is no authorization yet, so nobody asks for it, as in the original with
-//! authorization switched off.
+//! Who may do what: grants are given, shown and taken back here; `access` decides by them.
 
 use std::collections::BTreeMap;
 
-use axum::Router;
+use access::{Caller, NamespaceOperation as Do, Right};
+use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::{delete, get, post};
 use broker::BrokerErrorKind as Kind;
-use broker::door::{Policies, TopicName};
+use broker::door::{Object, Policies, TopicName};
 use serde::{Deserialize, Serialize};
 
-use crate::path::Topic;
+use crate::absent::check_exists;
+use crate::path::{Found, Topic};
 use crate::reply::{self, Answer, Refusal, Say};
 use crate::request::Body;
+use crate::rights::{Routes, delete, get, post, require};
 use crate::{Admin, path, policies};
 
 const FIELD: &str = "auth_policies";
@@ -32,20 +33,38 @@ struct AuthPolicies {
 }
 
 /// Below `/namespaces`.
-pub(crate) fn namespace_routes() -> Router<Admin> {
+pub(crate) fn namespace_routes() -> Routes {
     let base = "/{tenant}/{namespace}/permissions";
-    Router::new()
-        .route(base, get(of_namespace))
-        .route(&format!("{base}/subscription"), get(of_subscriptions))
-        .route(&format!("{base}/subscription/{{subscription}}"), post(grant_subscription))
-        .route(&format!("{base}/{{role}}"), post(grant).delete(revoke))
-        .route(&format!("{base}/{{subscription}}/{{role}}"), delete(revoke_subscription))
+    let (look, giving) = (Right::Namespace(Do::GetPermission), Right::Namespace(Do::GrantPermission));
+    let taking = Right::Namespace(Do::RevokePermission);
+    Routes::new()
+        // Their tenant stands in the body. With routes of their own they would hide tenants of their names.
+        .route("/{tenant}", post(Right::Open, change_several))
+        .route(base, get(look, of_namespace))
+        // Also a role and a subscription of that name: the method tells.
+        .route(
+            &format!("{base}/subscription"),
+            get(look, of_subscriptions)
+                .post(giving, |admin, names, body| grant(admin, with_subscription(names), body))
+                .delete(taking, |admin, names| revoke(admin, with_subscription(names))),
+        )
+        .route(
+            &format!("{base}/subscription/{{subscription}}"),
+            post(giving, grant_subscription).delete(taking, |admin, Path((tenant, namespace, role)): OneMore| {
+                revoke_subscription(admin, Path((tenant, namespace, "subscription".to_owned(), role)))
+            }),
+        )
+        .route(&format!("{base}/{{role}}"), post(giving, grant).delete(taking, revoke))
+        .route(&format!("{base}/{{subscription}}/{{role}}"), delete(taking, revoke_subscription))
 }
 
 /// Below `/persistent` and `/non-persistent`.
-pub(crate) fn topic_routes() -> Router<Admin> {
+pub(crate) fn topic_routes() -> Routes {
+    use Right::TenantAdmin;
     let base = "/{tenant}/{namespace}/{topic}/permissions";
-    Router::new().route(base, get(of_topic)).route(&format!("{base}/{{role}}"), post(grant_topic).delete(revoke_topic))
+    Routes::new()
+        .route(base, get(TenantAdmin, of_topic))
+        .route(&format!("{base}/{{role}}"), post(TenantAdmin, grant_topic).delete(TenantAdmin, revoke_topic))
 }
 
 fn read(policies: &Policies) -> Result<AuthPolicies, Refusal> {
@@ -69,9 +88,13 @@ async fn change(
     admin.broker.update_namespace(namespace, change).await
 }
 
-/// Unknown actions are left out, as the original does.
 fn actions(body: Body) -> Result<Vec<String>, Refusal> {
-    let Some(mut actions) = body.parse::<Vec<String>>()? else {
+    known(body.parse()?)
+}
+
+/// Unknown actions are left out, as the original does.
+fn known(actions: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
+    let Some(mut actions) = actions else {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "Actions should not be null"));
     };
     actions.retain(|action| ACTIONS.contains(&action.as_str()));
@@ -88,6 +111,10 @@ fn in_order(mut actions: Vec<String>) -> Vec<String> {
 type Names = Path<(String, String)>;
 type OneMore = Path<(String, String, String)>;
 type TwoMore = Path<(String, String, String, String)>;
+
+fn with_subscription(Path((tenant, namespace)): Names) -> OneMore {
+    Path((tenant, namespace, "subscription".to_owned()))
+}
 
 async fn of_namespace(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
     reply::json(read(&policies::of(&admin, &tenant, &namespace).await?)?.namespace_auth)
@@ -143,14 +170,6 @@ async fn revoke_subscription(
     reply::done()
 }
 
-/// Refuses a topic that does not exist, neither as a whole nor in partitions.
-async fn check_exists(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
-    if admin.broker.topic_exists(topic).await? {
-        return Ok(());
-    }
-    Err(Refusal::not_found(format!("Topic {topic} not found")))
-}
-
 /// What holds for the topic by its own grants and by those of its namespace.
 async fn of_topic(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     check_exists(&admin, &topic).await?;
@@ -189,12 +208,71 @@ async fn grant_topic(
 }
 
 async fn revoke_topic(State(admin): State<Admin>, Topic(topic): Topic, Path(Role { role }): Path<Role>) -> Answer {
-    check_exists(&admin, &topic).await?;
-    change(&admin, &topic.namespace(), |auth| {
-        if let Some(roles) = auth.destination_auth.get_mut(topic.as_str()) {
-            roles.remove(&role);
+    check_revocable(&admin, &topic).await?;
+    change(&admin, &topic.namespace(), |auth| auth.revoke(&topic, &role)).await?;
+    reply::done()
+}
+
+/// A grant that has outlived its topic can be taken back, too.
+async fn check_revocable(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
+    let policies = admin.broker.namespace(&topic.namespace()).await?.unwrap_or_default();
+    if !read(&policies)?.destination_auth.contains_key(topic.as_str()) {
+        check_exists(admin, topic).await?;
+    }
+    Ok(())
+}
+
+impl AuthPolicies {
+    fn revoke(&mut self, topic: &TopicName, role: &str) {
+        if let Some(roles) = self.destination_auth.get_mut(topic.as_str()) {
+            roles.remove(role);
             if roles.is_empty() {
-                auth.destination_auth.remove(topic.as_str());
+                self.destination_auth.remove(topic.as_str());
+            }
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct OnTopic {
+    topic: String,
+    role: String,
+    actions: Option<Vec<String>>,
+}
+
+/// `grantPermissionsOnTopics` and `revokePermissionsOnTopics`: on topics of one namespace, all or nothing, by an admin of its tenant.
+async fn change_several(
+    State(admin): State<Admin>,
+    found: Found,
+    caller: Option<Extension<Caller>>,
+    body: Body,
+) -> Answer {
+    let is_granting = match found.param("tenant") {
+        Some("grantPermissionsOnTopics") => true,
+        Some("revokePermissionsOnTopics") => false,
+        _ => return Ok(reply::wrong_method().await),
+    };
+    let mut all = Vec::new();
+    for OnTopic { topic, role, actions } in body.parse::<Vec<OnTopic>>()?.unwrap_or_default() {
+        let topic = TopicName::parse(&topic).map_err(|error| Refusal::precondition(error.to_string()))?;
+        all.push((topic, role, is_granting.then(|| known(actions)).transpose()?));
+    }
+    let namespace = all.first().map(|(topic, ..)| topic.namespace());
+    let Some(namespace) = namespace.filter(|first| all.iter().all(|(topic, ..)| topic.namespace() == *first)) else {
+        return Err(Refusal::new(StatusCode::BAD_REQUEST, "expected topics, all of one namespace"));
+    };
+    let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
+    require(&admin, &caller, Right::TenantAdmin, Object::Tenant(namespace.tenant())).await?;
+    for (topic, ..) in &all {
+        if is_granting { check_exists(&admin, topic).await } else { check_revocable(&admin, topic).await }?;
+    }
+    change(&admin, &namespace, |auth| {
+        for (topic, role, actions) in &all {
+            match actions {
+                Some(actions) => {
+                    auth.destination_auth.entry(topic.to_string()).or_default().insert(role.clone(), actions.clone());
+                }
+                None => auth.revoke(topic, role),
             }
         }
     })

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
+use broker::door::WebAddress;
 use broker::{BrokerError, BrokerErrorKind};
 use serde_json::json;
 
@@ -35,9 +36,9 @@ impl Refusal {
         Self { status, reason: reason.into(), form: Form::Json, kind: None }
     }
 
-    /// 307: the same request is to be made at the broker with that URL.
-    pub(crate) fn elsewhere(url: &str) -> Self {
-        let form = Form::Redirect(Elsewhere(url.into()));
+    /// 307: the same request is to be made at the broker there.
+    pub(crate) fn elsewhere(there: WebAddress) -> Self {
+        let form = Form::Redirect(Elsewhere(there.into()));
         Self { form, ..Self::new(StatusCode::TEMPORARY_REDIRECT, String::new()) }
     }
 
@@ -98,13 +99,14 @@ impl From<BrokerError> for Refusal {
             Kind::TopicNotFound | Kind::SubscriptionNotFound | Kind::ConsumerNotFound | Kind::NotFound => {
                 StatusCode::NOT_FOUND
             }
-            Kind::AlreadyExists => StatusCode::CONFLICT,
+            Kind::AlreadyExists | Kind::TransactionConflict => StatusCode::CONFLICT,
             Kind::PreconditionFailed | Kind::InvalidTopicName | Kind::InvalidArgument => {
                 StatusCode::PRECONDITION_FAILED
             }
             Kind::ConsumerBusy | Kind::ProducerBusy => StatusCode::PRECONDITION_FAILED,
             Kind::IncompatibleSchema => StatusCode::CONFLICT,
             Kind::InvalidSchema => StatusCode::UNPROCESSABLE_ENTITY,
+            Kind::Unauthorized => StatusCode::UNAUTHORIZED,
             Kind::NotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Kind::TopicTerminated => StatusCode::NOT_ACCEPTABLE,
             Kind::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
@@ -117,7 +119,7 @@ impl From<BrokerError> for Refusal {
             | Kind::ConsumerAssign
             | Kind::ProducerFenced => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        let form = error.elsewhere.map_or(Form::Json, |url| Form::Redirect(Elsewhere(url)));
+        let form = error.elsewhere.map_or(Form::Json, |there| Form::Redirect(Elsewhere(there)));
         Self { status, reason: error.message, form, kind: Some(error.kind) }
     }
 }

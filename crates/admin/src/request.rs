@@ -7,13 +7,13 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::reply::{self, Refusal};
 
 /// A JSON body; empty is `None`.
 ///
-/// 415 without text for another content type (an empty body needs none), 400 with plain text for malformed JSON.
+/// 415 for another content type (an empty body needs none), 400 with plain text for malformed JSON.
 pub(crate) struct Body(Option<Value>);
 
 impl<S: Send + Sync> FromRequest<S> for Body {
@@ -26,7 +26,8 @@ impl<S: Send + Sync> FromRequest<S> for Body {
             return Ok(Self(None));
         }
         if !is_json {
-            return Err(StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response());
+            let reason = "the body has to be JSON, and to say so: send the header `Content-Type: application/json`";
+            return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason).into_response());
         }
         match serde_json::from_slice(&bytes) {
             Ok(Value::Null) => Ok(Self(None)),
@@ -51,6 +52,18 @@ impl Body {
 
     pub(crate) fn value(self) -> Option<Value> {
         self.0
+    }
+
+    /// For requests that bring the bundles of a namespace, or all its policies: the policies either way.
+    pub(crate) fn or_bundles(self) -> Self {
+        let is_bundles = |value: &Value| value.get("numBundles").is_some() || value.get("boundaries").is_some();
+        Self(self.0.map(|value| if is_bundles(&value) { json!({ "bundles": value }) } else { value }))
+    }
+
+    /// 400 when it is empty, with `what` it should hold.
+    pub(crate) fn required<T: DeserializeOwned>(self, what: &str) -> Result<T, Refusal> {
+        self.parse()?
+            .ok_or_else(|| Refusal::new(StatusCode::BAD_REQUEST, format!("the body is empty: send {what} as JSON")))
     }
 
     /// `None` when it is empty; 400 when its shape is wrong. Unknown fields are ignored.
@@ -107,8 +120,6 @@ impl ForceQuery {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

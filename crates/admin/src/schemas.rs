@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use axum::Router;
+use access::{Right, TopicOperation};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use axum::routing::{get, post};
 use broker::door::{Schema, SchemaPlace, SchemaType, SchemaVersion};
 use bytes::Bytes;
 use serde::Deserialize;
@@ -16,17 +15,20 @@ use crate::Admin;
 use crate::path::Topic;
 use crate::reply::{self, Answer, ForceQuery, Refusal};
 use crate::request::{Asked, Body};
+use crate::rights::{Routes, get, post};
 
 /// What is served below `/admin/v2/schemas`.
-pub(crate) fn routes() -> Router<Admin> {
+pub(crate) fn routes() -> Routes {
     let topic = "/{tenant}/{namespace}/{topic}";
-    Router::new()
-        .route(&format!("{topic}/schema"), get(newest).post(register).delete(remove))
-        .route(&format!("{topic}/schema/{{version}}"), get(one))
-        .route(&format!("{topic}/schemas"), get(all))
-        .route(&format!("{topic}/metadata"), get(metadata))
-        .route(&format!("{topic}/compatibility"), post(compatibility))
-        .route(&format!("{topic}/version"), post(version))
+    let look = Right::Topic(TopicOperation::GetMetadata);
+    let register = Right::Topic(TopicOperation::Produce);
+    Routes::new()
+        .route(&format!("{topic}/schema"), get(look, newest).post(register, add).delete(Right::TenantAdmin, remove))
+        .route(&format!("{topic}/schema/{{version}}"), get(look, one))
+        .route(&format!("{topic}/schemas"), get(look, all))
+        .route(&format!("{topic}/metadata"), get(look, metadata))
+        .route(&format!("{topic}/compatibility"), post(Right::TenantAdmin, compatibility))
+        .route(&format!("{topic}/version"), post(look, version))
 }
 
 #[derive(Deserialize)]
@@ -110,9 +112,6 @@ async fn one(
 
 async fn all(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     let found = admin.broker.schemas(&topic).await?;
-    if found.is_empty() {
-        return Err(none());
-    }
     reply::json(json!({"getSchemaResponses": found.iter().map(shown).collect::<Vec<_>>()}))
 }
 
@@ -124,7 +123,7 @@ async fn metadata(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     reply::json(json!({"info": place(newest), "index": places.iter().map(place).collect::<Vec<_>>()}))
 }
 
-async fn register(State(admin): State<Admin>, Topic(topic): Topic, body: Body) -> Answer {
+async fn add(State(admin): State<Admin>, Topic(topic): Topic, body: Body) -> Answer {
     let version = admin.broker.register_schema(&topic, &schema_of(body)?).await?;
     reply::json(json!({"version": {"version": version}}))
 }

@@ -61,6 +61,8 @@ fn headers(message: &StoredMessage) -> HeaderMap {
     out.add_some("marker-type", metadata.marker_type);
     out.add_some("txnid-least-bits", metadata.txnid_least_bits);
     out.add_some("txnid-most-bits", metadata.txnid_most_bits);
+    out.add_some("txn-aborted", message.is_aborted.then_some(true));
+    out.add_some("txn-uncommitted", message.is_held_back.then_some(true));
     out.add_some("highest-sequence-id", metadata.highest_sequence_id);
     out.add_some("uuid", metadata.uuid.as_ref());
     out.add_some("num-chunks-from-msg", metadata.num_chunks_from_msg);

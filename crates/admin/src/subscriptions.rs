@@ -1,46 +1,65 @@
 //! Subscriptions of topics, where they stand, and the messages they stand at.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::Router;
+use access::{Caller, Right, TopicOperation as Do};
+use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use axum::routing::{delete, get, post, put};
-use broker::door::{Expiry, LastMessageId, Position, ResetTo, SubscriptionStart, TopicName};
+use broker::door::{Expiry, LastMessageId, Object, Position, ResetTo, SubscriptionStart, TopicName};
+use broker::stats::{LedgerStats, TopicInternalStats};
 use broker::{BrokerError, BrokerErrorKind};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::path::{Subscription, Topic};
+use crate::path::{ServedTopic, Subscription, Topic};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
-use crate::{Admin, stored_message};
+use crate::rights::{Routes, delete, get, post, put, require};
+use crate::{Admin, producing, stored_message};
 
-pub(crate) fn routes() -> Router<Admin> {
+pub(crate) fn routes() -> Routes {
     let topic = "/{tenant}/{namespace}/{topic}";
     let of_topic = |rest: &str| format!("{topic}/{rest}");
     let subscription = |rest: &str| format!("{topic}/subscription/{{subscription}}{rest}");
-    Router::new()
-        .route(&of_topic("subscriptions"), get(list))
-        .route(&of_topic("all_subscription/expireMessages/{number}"), post(expire_all))
-        .route(&subscription(""), put(create).merge(delete(remove)))
-        .route(&subscription("/skip/{number}"), post(skip))
-        .route(&subscription("/skip_all"), post(skip_all))
-        .route(&subscription("/resetcursor"), post(reset_to_message))
-        .route(&subscription("/resetcursor/{number}"), post(reset_to_time))
-        .route(&subscription("/expireMessages"), post(expire_through))
-        .route(&subscription("/expireMessages/{number}"), post(expire))
-        .route(&subscription("/position/{number}"), get(peek))
-        .route(&subscription("/analyzeBacklog"), post(analyze_backlog))
-        .route(&of_topic("ledger/{ledger}/entry/{entry}"), get(message))
-        .route(&of_topic("messageid/{number}"), get(message_id_by_time))
-        .route(&of_topic("examinemessage"), get(examine))
-        .route(&of_topic("lastMessageId"), get(last_message_id))
-        .route(&of_topic("internal-info"), get(stored_info))
-        .route(&subscription("/properties"), get(properties))
-        .route(&of_topic("terminate"), post(terminate))
-        .route(&of_topic("terminate/partitions"), post(terminate_partitions))
+    let (expiry, look) = (Right::Topic(Do::ExpireMessages), Right::Topic(Do::PeekMessages));
+    Routes::new()
+        .route(&of_topic("subscriptions"), get(Right::Topic(Do::GetSubscriptions), list))
+        .route(&of_topic("all_subscription/expireMessages/{number}"), post(expiry, expire_all))
+        .route(
+            &subscription(""),
+            put(Right::Topic(Do::Subscribe), create).delete(Right::Topic(Do::Unsubscribe), remove),
+        )
+        .route(&subscription("/skip/{number}"), post(Right::Topic(Do::Skip), skip))
+        .route(&subscription("/skip_all"), post(Right::Topic(Do::Skip), skip_all))
+        .route(&subscription("/resetcursor"), post(Right::Topic(Do::ResetCursor), reset_to_message))
+        .route(&subscription("/resetcursor/{number}"), post(Right::Topic(Do::ResetCursor), reset_to_time))
+        .route(&subscription("/expireMessages"), post(expiry, expire_through))
+        .route(&subscription("/expireMessages/{number}"), post(expiry, expire))
+        .route(&subscription("/position/{number}"), get(look, peek))
+        .route(&subscription("/analyzeBacklog"), post(Right::Topic(Do::Consume), analyze_backlog))
+        .route(&of_topic("ledger/{ledger}/entry/{entry}"), get(look, message))
+        .route(&of_topic("messageid/{number}"), get(look, message_id_by_time))
+        .route(&of_topic("examinemessage"), get(look, examine))
+        .route(&of_topic("lastMessageId"), get(look, last_message_id))
+        .route(&of_topic("backlogSize"), put(Right::Topic(Do::GetBacklogSize), backlog_size))
+        .route(&of_topic("internal-info"), get(Right::Topic(Do::GetStats), stored_info))
+        .route(
+            &subscription("/properties"),
+            get(Right::Topic(Do::Consume), properties).put(Right::Topic(Do::Subscribe), set_properties),
+        )
+        .route(
+            &subscription("/replicatedSubscriptionStatus"),
+            get(Right::Topic(Do::Consume), replication).post(Right::Topic(Do::Consume), set_replication),
+        )
+        .route(&of_topic("backlog"), get(Right::Topic(Do::GetBacklogSize), backlog))
+        .route(&of_topic("trim"), post(Right::Topic(Do::TrimTopic), trim))
+        // The original asks for a lookup first, and then for this.
+        .route(&of_topic("truncate"), delete(Right::TenantAdmin, truncate))
+        .route(&of_topic("terminate"), post(Right::Topic(Do::Terminate), terminate))
+        .route(&of_topic("terminate/partitions"), post(Right::Topic(Do::Terminate), terminate_partitions))
 }
 
 /// What a path ends in.
@@ -92,7 +111,7 @@ fn message_id(topic: &TopicName, position: Position, batch_index: i32) -> Value 
     })
 }
 
-async fn list(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
+async fn list(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
     reply::json(admin.broker.subscriptions(&topic).await?)
 }
 
@@ -197,9 +216,15 @@ async fn expire_through(State(admin): State<Admin>, Subscription { topic, name }
 
 async fn expire_all(
     State(admin): State<Admin>,
-    Topic(topic): Topic,
+    Extension(caller): Extension<Caller>,
+    ServedTopic(topic): ServedTopic,
     Path(Number { number: seconds }): Path<Number<u32>>,
 ) -> Answer {
+    if admin.broker.asks_for_rights() {
+        for name in admin.broker.subscriptions(&topic).await? {
+            require(&admin, &caller, Right::Topic(Do::ExpireMessages), Object::Subscription(&topic, &name)).await?;
+        }
+    }
     admin.broker.expire_all_messages(&topic, Expiry::OlderThan(Duration::from_secs(u64::from(seconds)))).await?;
     reply::done()
 }
@@ -212,8 +237,14 @@ async fn peek(
     stored_message::answer(admin.broker.peek(&topic, &name, n).await?, "Message not found").await
 }
 
-async fn analyze_backlog(State(admin): State<Admin>, Subscription { topic, name }: Subscription) -> Answer {
-    let scanned = admin.broker.analyze_backlog(&topic, &name).await?;
+async fn analyze_backlog(
+    State(admin): State<Admin>,
+    Subscription { topic, name }: Subscription,
+    body: Bytes,
+) -> Answer {
+    let from =
+        reply::body::<MessageIdBody>(&body)?.map_or(Position::EARLIEST, |id| Position::new(id.ledger_id, id.entry_id));
+    let scanned = admin.broker.analyze_backlog(&topic, &name, from).await?;
     let (entries, messages) = (scanned.entries, scanned.messages);
     let mut answer = json!({
         "entries": entries,
@@ -234,18 +265,56 @@ async fn analyze_backlog(State(admin): State<Admin>, Subscription { topic, name 
     reply::json(answer)
 }
 
+/// Bytes behind a message; inside a ledger by the average size of its entries.
+async fn backlog_size(State(admin): State<Admin>, ServedTopic(topic): ServedTopic, body: Bytes) -> Answer {
+    let id = required(&body)?;
+    not_partitioned(&admin, &topic, "calculate backlog size is not allowed for partitioned-topic").await?;
+    let stats = admin.broker.topic_internal_stats(&topic).await?;
+    reply::json(bytes_behind(&stats, Position::new(id.ledger_id, id.entry_id)))
+}
+
+/// Entries and bytes of a ledger. Those of the open one are told apart from the closed ones.
+fn held(stats: &TopicInternalStats, ledger: &LedgerStats) -> (u64, u64) {
+    let open = stats.ledgers.last().map(|ledger| ledger.ledger_id);
+    match Some(ledger.ledger_id) == open && ledger.entries == 0 {
+        true => (stats.current_ledger_entries, stats.current_ledger_size),
+        false => (ledger.entries, ledger.size),
+    }
+}
+
+fn bytes_behind(stats: &TopicInternalStats, position: Position) -> u64 {
+    let behind = |ledger: &LedgerStats| {
+        let (entries, size) = held(stats, ledger);
+        let read = match ledger.ledger_id.cmp(&position.ledger.0) {
+            Ordering::Less => entries,
+            Ordering::Equal => u64::try_from(position.entry.0 + 1).unwrap_or(0).min(entries),
+            Ordering::Greater => 0,
+        };
+        if entries == 0 { 0 } else { (u128::from(size) * u128::from(entries - read) / u128::from(entries)) as u64 }
+    };
+    stats.ledgers.iter().map(behind).sum()
+}
+
+async fn not_partitioned(admin: &Admin, topic: &TopicName, reason: &str) -> Result<(), Refusal> {
+    match admin.broker.partitioned_metadata(topic).await? {
+        Some(_) => Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason)),
+        None => Ok(()),
+    }
+}
+
 async fn message(
     State(admin): State<Admin>,
-    Topic(topic): Topic,
+    ServedTopic(topic): ServedTopic,
     Path(EntryPath { ledger, entry }): Path<EntryPath>,
 ) -> Answer {
+    not_partitioned(&admin, &topic, "GetMessageById is not allowed on partitioned-topic").await?;
     stored_message::answer(admin.broker.message(&topic, Position::new(ledger, entry)).await?, "Message id not found")
         .await
 }
 
 async fn message_id_by_time(
     State(admin): State<Admin>,
-    Topic(topic): Topic,
+    ServedTopic(topic): ServedTopic,
     Path(Number { number: time_ms }): Path<Number<i64>>,
 ) -> Answer {
     let position = admin.broker.message_id_by_time(&topic, u64::try_from(time_ms).unwrap_or(0)).await?;
@@ -259,13 +328,17 @@ struct ExamineQuery {
     message_position: Option<i64>,
 }
 
-async fn examine(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<ExamineQuery>) -> Answer {
+async fn examine(
+    State(admin): State<Admin>,
+    ServedTopic(topic): ServedTopic,
+    Query(query): Query<ExamineQuery>,
+) -> Answer {
     let n = query.message_position.and_then(|n| u64::try_from(n).ok()).unwrap_or(1).max(1);
     let from_oldest = query.initial_position.as_deref() == Some("earliest");
     stored_message::answer(admin.broker.examine_message(&topic, n, from_oldest).await?, "Message not found").await
 }
 
-async fn last_message_id(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
+async fn last_message_id(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
     let LastMessageId { position, batch_index, .. } = admin.broker.last_message_id(&topic).await?;
     reply::json(message_id(&topic, position, batch_index))
 }
@@ -278,7 +351,80 @@ async fn properties(State(admin): State<Admin>, Subscription { topic, name }: Su
     reply::json(admin.broker.subscription_properties(&topic, &name).await?)
 }
 
-async fn terminate(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
+/// For each partition. There are no other clusters to keep a subscription in step with.
+async fn replication(State(admin): State<Admin>, Subscription { topic, name }: Subscription) -> Answer {
+    if !topic.is_persistent() {
+        return Err(Refusal::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "subscriptions of a non-persistent topic are never replicated",
+        ));
+    }
+    if !admin.broker.subscriptions(&topic).await?.contains(&name) {
+        return Err(Refusal::not_found(format!("Subscription {name} not found for topic {topic}")));
+    }
+    let parts = match admin.broker.partitioned_metadata(&topic).await? {
+        Some(stored) => (0..stored.partitions).map(|index| topic.partition(index)).collect(),
+        None => vec![topic],
+    };
+    reply::json(Value::Object(parts.iter().map(|part| (part.to_string(), Value::Bool(false))).collect()))
+}
+
+async fn set_replication(admin: State<Admin>, subscription: Subscription, body: Bytes) -> Answer {
+    replication(admin, subscription).await?;
+    match reply::body::<Value>(&body)? {
+        Some(Value::Bool(false)) => reply::done(),
+        Some(Value::Bool(true)) => Err(Refusal::not_yet("geo-replication is")),
+        _ => Err(Refusal::new(StatusCode::BAD_REQUEST, "true or false is expected in the body")),
+    }
+}
+
+/// What the original estimates for a topic that is not open. Here it is opened, and the numbers are exact.
+async fn backlog(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+    let (stats, internal) = (admin.broker.topic_stats(&topic).await?, admin.broker.topic_internal_stats(&topic).await?);
+    let cursors = stats.subscriptions.iter().filter_map(|(name, one)| {
+        let ledger = internal.cursors.get(name)?.cursor_ledger;
+        Some((name.clone(), json!({ "cursorBacklog": one.msg_backlog, "cursorLedgerId": ledger })))
+    });
+    let ledgers = internal.ledgers.iter().map(|ledger| {
+        let (entries, size) = held(&internal, ledger);
+        json!({ "ledgerId": ledger.ledger_id, "entries": entries, "size": size })
+    });
+    reply::json(json!({
+        "topicName": topic.managed_ledger_name(),
+        "brokerName": admin.broker.config().broker_id,
+        "storageSize": internal.total_size,
+        "totalMessages": internal.number_of_entries,
+        "messageBacklog": stats.subscriptions.values().map(|one| one.msg_backlog).sum::<u64>(),
+        "dataLedgerDetails": Value::Array(ledgers.collect()),
+        "cursorDetails": Value::Object(cursors.collect()),
+        "statGeneratedAt": producing::now_ms(),
+    }))
+}
+
+async fn trim(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+    if !topic.is_persistent() {
+        let reason = "Trim on a non-persistent topic is not allowed";
+        return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
+    }
+    admin.broker.trim_topic(&topic).await?;
+    reply::nothing()
+}
+
+async fn truncate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+    if !topic.is_persistent() {
+        return Err(Refusal::precondition("unsupport truncate"));
+    }
+    admin.broker.truncate_topic(&topic).await?;
+    reply::done()
+}
+
+async fn set_properties(State(admin): State<Admin>, Subscription { topic, name }: Subscription, body: Bytes) -> Answer {
+    let properties = reply::body::<BTreeMap<String, String>>(&body)?.unwrap_or_default();
+    admin.broker.set_subscription_properties(&topic, &name, properties).await?;
+    reply::done()
+}
+
+async fn terminate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
     if !topic.is_persistent() {
         let reason = "Termination of a non-persistent topic is not allowed";
         return Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, reason));
@@ -287,8 +433,14 @@ async fn terminate(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     reply::json(message_id(&topic, end, -1))
 }
 
-async fn terminate_partitions(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
+async fn terminate_partitions(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+    if admin.broker.partitioned_metadata(&topic).await?.is_none() {
+        let reason = "Termination of a non-partitioned topic is not allowed using partitioned-terminate, please use \
+                      terminate commands";
+        return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
+    }
     let ends = admin.broker.terminate_partitions(&topic).await?;
-    let ends = (0u32..).zip(ends).map(|(index, end)| (index.to_string(), message_id(&topic.partition(index), end, -1)));
+    // The index is told by the place alone.
+    let ends = (0u32..).zip(ends).map(|(index, end)| (index.to_string(), message_id(&topic, end, -1)));
     reply::json(ends.collect::<BTreeMap<String, Value>>())
 }

@@ -1,18 +1,24 @@
 //! Tenants.
 
-use axum::Router;
+use access::{Right, TenantOperation as Do};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::get;
 use broker::BrokerErrorKind as Kind;
 use broker::door::TenantInfo;
 
 use crate::Admin;
 use crate::reply::{self, Answer, Refusal, Say};
 use crate::request::{Asked, Body, ForceQuery};
+use crate::rights::{Routes, get};
 
-pub(crate) fn routes() -> Router<Admin> {
-    Router::new().route("/", get(list)).route("/{tenant}", get(read).put(create).post(update).delete(remove))
+pub(crate) fn routes() -> Routes {
+    Routes::new().route("/", get(Right::Tenant(Do::ListTenants), list)).route(
+        "/{tenant}",
+        get(Right::Tenant(Do::GetTenant), read)
+            .put(Right::Tenant(Do::CreateTenant), create)
+            .post(Right::Tenant(Do::UpdateTenant), update)
+            .delete(Right::Tenant(Do::DeleteTenant), remove),
+    )
 }
 
 async fn list(State(admin): State<Admin>) -> Answer {
@@ -63,7 +69,7 @@ async fn update(State(admin): State<Admin>, Path(tenant): Path<String>, body: Bo
 }
 
 async fn remove(State(admin): State<Admin>, Path(tenant): Path<String>, Asked(query): Asked<ForceQuery>) -> Answer {
-    if query.force() && !admin.settings().force_delete_tenant_allowed {
+    if query.force() && !admin.broker.settings().force_delete_tenant_allowed {
         let reason = "Broker doesn't allow forced deletion of tenants";
         return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
     }

@@ -2,44 +2,69 @@
 
 use std::collections::BTreeMap;
 
+use access::{Access, NamespaceOperation as Of, PolicyName, Right, TopicOperation as Do};
+use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use axum::routing::{get, post, put};
-use axum::{Extension, Router};
+use axum::response::{IntoResponse, Response};
 use broker::door::{Domain, PartitionedTopicMetadata, PropertyChanges, SHADOW_SOURCE, TopicName, TopicsMode};
 use broker::stats::StatsDetail;
 use broker::{BrokerError, BrokerErrorKind};
 use serde::Deserialize;
 
-use crate::Admin;
-use crate::path::{self, Topic};
+use crate::path::{self, ServedTopic, Topic};
 use crate::reply::{self, Answer, ForceQuery, Refusal, Say};
 use crate::request::{Asked, flag};
+use crate::rights::{Routes, get, post, put};
+use crate::{Admin, policies};
 
 /// What is served below `/admin/v2/persistent` and `/admin/v2/non-persistent`.
-pub(crate) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/{tenant}/{namespace}", get(list))
-        .route("/{tenant}/{namespace}/partitioned", get(list_partitioned))
-        .route("/{tenant}/{namespace}/{topic}", put(create).delete(remove))
+pub(crate) fn routes() -> Routes {
+    let (creation, deletion) = (Right::Namespace(Of::CreateTopic), Right::Namespace(Of::DeleteTopic));
+    let (list_all, look) = (Right::Namespace(Of::GetTopics), Right::Topic(Do::GetStats));
+    let more_partitions = Right::TopicPolicy(PolicyName::Partition, Access::Write);
+    Routes::new()
+        .route("/{tenant}/{namespace}", get(list_all, list))
+        .route(
+            "/{tenant}/{namespace}/partitioned",
+            get(list_all, list_partitioned).put(creation, create).delete(deletion, remove),
+        )
+        .route(
+            "/{tenant}/{namespace}/{topic}",
+            get(Right::Namespace(Of::GetBundle), list_bundle).put(creation, create).delete(deletion, remove),
+        )
         .route(
             "/{tenant}/{namespace}/{topic}/partitions",
-            get(partitions).put(create_partitions).post(update_partitions).delete(remove_partitions),
+            get(Right::Topic(Do::Lookup), partitions)
+                .put(creation, create_partitions)
+                .post(more_partitions, update_partitions)
+                .delete(deletion, remove_partitions),
         )
-        .route("/{tenant}/{namespace}/{topic}/createMissedPartitions", post(create_missed_partitions))
-        .route("/{tenant}/{namespace}/{topic}/properties", get(properties).put(set_properties).delete(remove_property))
-        .route("/{tenant}/{namespace}/{topic}/stats", get(stats))
-        .route("/{tenant}/{namespace}/{topic}/partitioned-stats", get(partitioned_stats))
-        .route("/{tenant}/{namespace}/{topic}/partitioned-internalStats", get(partitioned_internal_stats))
-        .route("/{tenant}/{namespace}/{topic}/internalStats", get(internal_stats))
-        .route("/{tenant}/{namespace}/{topic}/unload", put(unload))
+        .route(
+            "/{tenant}/{namespace}/{topic}/createMissedPartitions",
+            post(Right::Topic(Do::Lookup), create_missed_partitions),
+        )
+        .route(
+            "/{tenant}/{namespace}/{topic}/properties",
+            get(Right::Topic(Do::GetMetadata), properties)
+                .put(Right::Topic(Do::UpdateMetadata), set_properties)
+                .delete(Right::Topic(Do::DeleteMetadata), remove_property),
+        )
+        .route("/{tenant}/{namespace}/{topic}/stats", get(look, stats))
+        .route("/{tenant}/{namespace}/{topic}/partitioned-stats", get(look, partitioned_stats))
+        .route("/{tenant}/{namespace}/{topic}/partitioned-internalStats", get(look, partitioned_internal_stats))
+        .route("/{tenant}/{namespace}/{topic}/internalStats", get(look, internal_stats))
+        .route("/{tenant}/{namespace}/{topic}/unload", put(Right::Topic(Do::Unload), unload))
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct ListQuery {
-    #[serde(rename = "includeSystemTopic")]
+    #[serde(default, deserialize_with = "flag")]
     include_system_topic: Option<bool>,
+    /// `0xlow_0xhigh`; a range that is no bundle holds no topics.
+    bundle: Option<String>,
 }
 
 fn mode_of(domain: Domain) -> TopicsMode {
@@ -53,12 +78,35 @@ async fn list(
     State(admin): State<Admin>,
     Extension(domain): Extension<Domain>,
     Path((tenant, namespace)): Path<(String, String)>,
-    Query(query): Query<ListQuery>,
+    Asked(query): Asked<ListQuery>,
 ) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
     let system = query.include_system_topic.unwrap_or(false);
     let topics = admin.broker.topics(&name, mode_of(domain), system).await;
-    reply::json(topics.say(BrokerErrorKind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?)
+    let topics = topics.say(BrokerErrorKind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    let Some(bundle) = query.bundle.filter(|bundle| !bundle.is_empty()) else { return reply::json(topics) };
+    let mut inside = Vec::new();
+    for name in topics {
+        let topic =
+            TopicName::parse(&name).map_err(|error| BrokerError::new(BrokerErrorKind::Unknown, error.to_string()))?;
+        if admin.broker.bundle_of(&topic).await? == bundle {
+            inside.push(name);
+        }
+    }
+    reply::json(inside)
+}
+
+/// Non-persistent topics have a path of their own for this, where others have the name of a topic.
+async fn list_bundle(
+    admin: State<Admin>,
+    Extension(domain): Extension<Domain>,
+    Path((tenant, namespace, bundle)): Path<(String, String, String)>,
+) -> Response {
+    if domain == Domain::Persistent {
+        return reply::wrong_method().await;
+    }
+    let query = ListQuery { include_system_topic: None, bundle: Some(bundle) };
+    list(admin, Extension(domain), Path((tenant, namespace)), Asked(query)).await.into_response()
 }
 
 async fn list_partitioned(
@@ -66,6 +114,7 @@ async fn list_partitioned(
     Extension(domain): Extension<Domain>,
     Path((tenant, namespace)): Path<(String, String)>,
 ) -> Answer {
+    policies::of(&admin, &tenant, &namespace).await?;
     reply::json(admin.broker.partitioned_topics(domain, &path::namespace(&tenant, &namespace)?).await?)
 }
 
@@ -133,16 +182,27 @@ async fn set_properties(State(admin): State<Admin>, Topic(topic): Topic, body: B
 
 #[derive(Deserialize)]
 struct KeyQuery {
-    key: String,
+    key: Option<String>,
 }
 
 async fn remove_property(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<KeyQuery>) -> Answer {
     stored(&topic)?;
-    admin.broker.change_topic_properties(&topic, vec![(query.key, None)]).await?;
+    let keys = query.key.into_iter().map(|key| (key, None)).collect();
+    admin.broker.change_topic_properties(&topic, keys).await?;
     reply::done()
 }
 
-async fn remove(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<ForceQuery>) -> Answer {
+async fn remove(
+    State(admin): State<Admin>,
+    ServedTopic(topic): ServedTopic,
+    Query(query): Query<ForceQuery>,
+) -> Answer {
+    if admin.broker.partitioned_metadata(&topic).await?.is_some() {
+        let reason = format!(
+            "{topic} is a partitioned topic, instead of calling delete topic, please call delete-partitioned-topic."
+        );
+        return Err(Refusal::new(StatusCode::CONFLICT, reason));
+    }
     admin.broker.delete_topic(&topic, query.force()).await?;
     reply::done()
 }
@@ -215,6 +275,12 @@ async fn create_missed_partitions(State(admin): State<Admin>, Topic(topic): Topi
 }
 
 async fn remove_partitions(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<ForceQuery>) -> Answer {
+    if admin.broker.partitioned_metadata(&topic).await?.is_none() && admin.broker.topic_exists(&topic).await? {
+        let reason = format!(
+            "{topic} is a non-partitioned topic. Instead of calling delete-partitioned-topic please call delete."
+        );
+        return Err(Refusal::new(StatusCode::CONFLICT, reason));
+    }
     admin.broker.delete_partitioned_topic(&topic, query.force()).await?;
     reply::done()
 }
@@ -248,22 +314,44 @@ impl StatsQuery {
 
 async fn partitioned_stats(State(admin): State<Admin>, Topic(topic): Topic, Asked(query): Asked<StatsQuery>) -> Answer {
     let per_partition = query.per_partition.unwrap_or(true);
-    reply::json(admin.broker.partitioned_stats(&topic, per_partition, query.detail()).await?)
+    let stats = admin.broker.partitioned_stats(&topic, per_partition, query.detail()).await;
+    reply::json(stats.say(BrokerErrorKind::TopicNotFound, StatusCode::NOT_FOUND, not_partitioned(&topic))?)
 }
 
 async fn partitioned_internal_stats(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
-    reply::json(admin.broker.partitioned_internal_stats(&topic).await?)
+    let stats = admin.broker.partitioned_internal_stats(&topic).await;
+    reply::json(stats.say(BrokerErrorKind::TopicNotFound, StatusCode::NOT_FOUND, not_partitioned(&topic))?)
 }
 
-async fn stats(State(admin): State<Admin>, Topic(topic): Topic, Asked(query): Asked<StatsQuery>) -> Answer {
+fn not_partitioned(topic: &TopicName) -> String {
+    format!("Partitioned Topic {topic} not found")
+}
+
+async fn stats(State(admin): State<Admin>, ServedTopic(topic): ServedTopic, Asked(query): Asked<StatsQuery>) -> Answer {
     reply::json(admin.broker.topic_stats_with(&topic, query.detail()).await?)
 }
 
-async fn internal_stats(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
-    reply::json(admin.broker.topic_internal_stats(&topic).await?)
+#[derive(Deserialize)]
+struct InternalQuery {
+    #[serde(default, deserialize_with = "flag")]
+    metadata: Option<bool>,
 }
 
-async fn unload(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
+async fn internal_stats(
+    State(admin): State<Admin>,
+    ServedTopic(topic): ServedTopic,
+    Asked(query): Asked<InternalQuery>,
+) -> Answer {
+    let mut stats = admin.broker.topic_internal_stats(&topic).await?;
+    if query.metadata == Some(true) {
+        admin.broker.add_ledger_metadata(&mut stats).await?;
+    }
+    reply::json(stats)
+}
+
+async fn unload(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+    // Whether there is such a topic.
+    admin.broker.partitions(&topic, false).await?;
     admin.broker.unload_topic(&topic).await?;
     reply::done()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bookkeeper_proto::{BookieId, LedgerMetadata, Segment};
 use ledger::Quorums;
-use ledger::placement::{Adherence, Candidate, Location, Placement, Policy, RackMap};
+use ledger::placement::{Adherence, Candidate, Groups, Location, Placement, Policy, RackMap};
 use rand::Rng;
 
 use crate::fragments::Place;
@@ -25,6 +25,16 @@ impl Sites<'_> {
             self.policy.adherence(quorums.write(), &at)
         };
         metadata.segments.iter().map(of_segment).min().unwrap_or(Adherence::Strictly)
+    }
+
+    /// Those of `writable` that a ledger may lie on: of its secondary groups only if the primary ones cannot fill an ensemble.
+    pub fn admitted(&self, metadata: &LedgerMetadata, writable: &BTreeSet<BookieId>) -> BTreeSet<BookieId> {
+        let Some(Groups { primary, secondary }) = Groups::of(&metadata.custom) else { return writable.clone() };
+        let within = |groups: &BTreeSet<String>| -> BTreeSet<BookieId> {
+            writable.iter().filter(|bookie| self.racks.admits(bookie, groups)).cloned().collect()
+        };
+        let first = within(&primary);
+        if first.len() >= metadata.ensemble_size as usize { first } else { within(&(&primary | &secondary)) }
     }
 
     /// Bookies that take over positions of an ensemble, none of which is in it: one for each, in order. If there are too few, the
@@ -54,6 +64,7 @@ impl Sites<'_> {
         writable: &BTreeSet<BookieId>,
         rng: &mut impl Rng,
     ) -> Vec<(Place, BookieId)> {
+        let writable = &self.admitted(metadata, writable);
         let mut moves = Vec::new();
         for (segment, ensemble) in metadata.segments.iter().map(|segment| &segment.bookies).enumerate() {
             let free = self.free(ensemble, writable);
@@ -89,6 +100,27 @@ mod tests {
     use rand::rngs::StdRng;
 
     use super::*;
+
+    #[test]
+    fn a_ledger_stays_in_its_groups() {
+        let racks = RackMap::parse(br#"{"p": {"p1": {}, "p2": {}}, "s": {"s1": {}}, "x": {"x1": {}}}"#).unwrap();
+        let metadata = LedgerMetadata {
+            ensemble_size: 2,
+            write_quorum: 2,
+            ack_quorum: 2,
+            state: bookkeeper_proto::LedgerState::Open,
+            segments: Vec::new(),
+            digest: None,
+            password: None,
+            created_ms: None,
+            custom: vec![Groups::parse("p", "s").unwrap().note()],
+            creator_token: None,
+        };
+        let ids = |names: &str| names.split(' ').map(BookieId::from).collect::<BTreeSet<_>>();
+        let sites = Sites { policy: &Policy::default(), racks: &racks };
+        assert_eq!(sites.admitted(&metadata, &ids("p1 p2 s1 x1")), ids("p1 p2"));
+        assert_eq!(sites.admitted(&metadata, &ids("p1 s1 x1")), ids("p1 s1"));
+    }
 
     /// Bookies are named after their racks: `a1` and `a2` stand in `/a`, `-1` where nobody has said.
     fn check(ensemble: &str, positions: &[usize], writable: &str, expected: &[&str]) {

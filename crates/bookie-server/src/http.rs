@@ -21,11 +21,15 @@ use std::sync::atomic::AtomicBool;
 use ::bookie::Storage;
 use async_trait::async_trait;
 pub use axum::Router;
-use axum::extract::FromRef;
+use axum::extract::{FromRef, Request};
+use axum::middleware::{self, Next};
+use axum::response::Response;
 use axum::routing::any;
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgersRoot};
 use bytes::Bytes;
+use http_port::{Change, Limits, Listener, Remote};
 use metadata::MetadataStore;
+use tls::ServerTls;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -102,13 +106,28 @@ pub struct AutoRecoveryPages {
     pub metrics: Arc<dyn Fn() -> Vec<Family> + Send + Sync>,
 }
 
-/// Answers requests on `listener` until `stop` resolves; those under way are answered first.
+/// Answers requests on `socket` until `stop` resolves; those under way are answered first.
 pub async fn serve(
-    listener: TcpListener,
+    socket: TcpListener,
+    tls: Option<ServerTls>,
     pages: Router,
     stop: impl Future<Output = ()> + Send + 'static,
-) -> std::io::Result<()> {
-    axum::serve(listener, pages).with_graceful_shutdown(stop).await
+) {
+    let pages = pages.layer(middleware::from_fn(note));
+    http_port::serve_router(vec![Listener { socket, tls }], Limits::default(), pages, Box::pin(stop)).await;
+}
+
+/// Notes every request that is to change something.
+async fn note(request: Request, next: Next) -> Response {
+    if Change::is_reading(request.method()) {
+        return next.run(request).await;
+    }
+    let from = request.extensions().get::<Remote>().map(|remote| remote.address);
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let answer = next.run(request).await;
+    let path = uri.path_and_query().map_or("", |path| path.as_str());
+    Change { role: None, original: None, from, method: &method, path, status: answer.status() }.note();
+    answer
 }
 
 /// The pages, and what makes up `/metrics` besides.

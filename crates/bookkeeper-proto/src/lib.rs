@@ -21,6 +21,7 @@ pub mod wire;
 
 mod digest;
 mod ids;
+mod ledger_metadata_line;
 mod ledger_metadata_text;
 mod ledger_tree;
 mod text_format;

@@ -1,29 +1,36 @@
-//! Topics: who may write to them, who gets what is in them, and who owns them.
+//! A running broker: what its doors may ask, and how it answers.
 //!
-//! Lives here: tenants, namespaces and bundle ownership (`ownership`), the shards that own topics, topics with
-//! their producers, subscriptions and dispatchers, statistics; in [`native`] the door of the binary protocol.
-//! Must never know: command frames and error codes (only `native` does), HTTP, how a bookie stores, files.
-//! Read first: [`door`] (what may be asked), then `shard`, `topic`, `subscription`.
-//! Tests: beside the cores, `tests/end_to_end/` through the door, and `native/tests/` through a socket.
+//! Lives here: [`Broker`], which knows who owns a topic and passes requests on, partitioned topics, lists of topics, schemas at
+//! work. Must never know: command frames, HTTP, how a bookie stores, files.
+//! Read first: [`door`] (what may be asked), then `serving`.
+//! Tests: `tests/end_to_end/` through the door.
 
 pub mod door;
-pub mod native;
-pub mod stats;
-pub mod stored_info;
 
-mod backoff;
-mod config;
-mod mailbox;
-mod outboxes;
-mod ownership;
-mod schema;
-mod shard;
-mod subscription;
-mod tenancy;
-mod time_text;
-mod topic;
+mod admin;
+mod backlog_quotas;
+mod changing_settings;
+mod compaction;
+mod namespace_deletion;
+mod neighbours;
+mod partitioned;
+mod placement;
+mod registration;
+mod rights;
+mod schema_checks;
+mod serving;
+mod splitting;
+mod stored_message;
+mod subscriptions;
+mod topic_list;
+mod topic_policies;
+mod transactions;
 
-pub use config::{BrokerConfig, DeduplicationConfig, InactiveMode, InactiveTopics, Listener, TopicType};
-pub use door::{Broker, BrokerError, BrokerErrorKind};
-pub use subscription::DelayLimits;
+pub use self::changing_settings::{Changes, ChangingSettings};
+pub use self::serving::Broker;
+pub use broker_types::{
+    BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,
+    Listener, RatesConfig, TopicCompaction, TopicType, TransactionsConfig,
+};
 pub use tenancy::{NewCluster, clusters_in, found_cluster};
+pub use topics::stats;

@@ -5,19 +5,19 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-/// `pulsar://HOST:PORT[,HOST:PORT…]`: any of these brokers knows the way to every topic. Without a port: 6650.
+/// `pulsar://HOST:PORT[,HOST:PORT…]`: any of these brokers knows the way to every topic. Without a port: 6650. With `pulsar+ssl://` they
+/// are spoken to over TLS, without a port at 6651.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceUrl {
+    is_tls: bool,
     hosts: Vec<String>,
 }
 
 /// Why text is not a service URL of this client.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum UrlError {
-    #[error("cannot parse service URL `{text}`: expected pulsar://HOST:PORT[,HOST:PORT…]")]
+    #[error("cannot parse service URL `{text}`: expected pulsar://HOST:PORT[,HOST:PORT…], or pulsar+ssl:// for TLS")]
     Form { text: String },
-    #[error("service URL `{text}` asks for TLS, which this client does not speak yet: use a pulsar:// address")]
-    Tls { text: String },
     #[error(
         "service URL `{text}` is the HTTP address: this client speaks the binary protocol, usually pulsar://HOST:6650"
     )]
@@ -29,6 +29,11 @@ impl ServiceUrl {
     pub fn hosts(&self) -> &[String] {
         &self.hosts
     }
+
+    /// Whether nothing is said in clear.
+    pub fn is_tls(&self) -> bool {
+        self.is_tls
+    }
 }
 
 impl FromStr for ServiceUrl {
@@ -36,25 +41,28 @@ impl FromStr for ServiceUrl {
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
         let form = || UrlError::Form { text: text.to_owned() };
-        let rest = match text.split_once("://").ok_or_else(form)? {
-            ("pulsar", rest) => rest,
-            ("pulsar+ssl", _) => return Err(UrlError::Tls { text: text.to_owned() }),
+        let (is_tls, rest) = match text.split_once("://").ok_or_else(form)? {
+            ("pulsar", rest) => (false, rest),
+            ("pulsar+ssl", rest) => (true, rest),
             ("http" | "https", _) => return Err(UrlError::Http { text: text.to_owned() }),
             _ => return Err(form()),
         };
-        let hosts: Option<Vec<String>> = rest.trim_end_matches('/').split(',').map(host).collect();
-        Ok(ServiceUrl { hosts: hosts.ok_or_else(form)? })
+        let default_port = if is_tls { DEFAULT_TLS_PORT } else { DEFAULT_PORT };
+        let hosts = rest.trim_end_matches('/').split(',').map(|text| host(text, default_port));
+        let hosts: Option<Vec<String>> = hosts.collect();
+        Ok(ServiceUrl { is_tls, hosts: hosts.ok_or_else(form)? })
     }
 }
 
 impl fmt::Display for ServiceUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "pulsar://{}", self.hosts.join(","))
+        let scheme = if self.is_tls { "pulsar+ssl" } else { "pulsar" };
+        write!(f, "{scheme}://{}", self.hosts.join(","))
     }
 }
 
 /// With the default port where there is none. IPv6 addresses stand in brackets.
-fn host(text: &str) -> Option<String> {
+fn host(text: &str, default_port: u16) -> Option<String> {
     let name_len = match text.starts_with('[') {
         true => text.find(']')? + 1,
         false => text.find(':').unwrap_or(text.len()),
@@ -65,13 +73,14 @@ fn host(text: &str) -> Option<String> {
     }
     let port: u16 = match port.strip_prefix(':') {
         Some(port) => port.parse().ok()?,
-        None if port.is_empty() => DEFAULT_PORT,
+        None if port.is_empty() => default_port,
         None => return None,
     };
     Some(format!("{name}:{port}"))
 }
 
 const DEFAULT_PORT: u16 = 6650;
+const DEFAULT_TLS_PORT: u16 = 6651;
 
 #[cfg(test)]
 mod tests {
@@ -88,6 +97,11 @@ mod tests {
         check("pulsar://a:1,b,c:3", &["a:1", "b:6650", "c:3"]);
         check("pulsar://[::1]:7000", &["[::1]:7000"]);
         check("pulsar://[::1]", &["[::1]:6650"]);
+        check("pulsar+ssl://a,b:1", &["a:6651", "b:1"]);
+        for text in ["pulsar://a:1,b:2", "pulsar+ssl://a:1"] {
+            let url: ServiceUrl = text.parse().unwrap();
+            assert_eq!((url.is_tls(), &*url.to_string()), (text.contains("ssl"), text));
+        }
     }
 
     #[test]
@@ -95,7 +109,6 @@ mod tests {
         for bad in ["", "localhost:6650", "pulsar://", "pulsar://:6650", "pulsar://a:b", "pulsar://a,", "ftp://a"] {
             assert!(matches!(bad.parse::<ServiceUrl>(), Err(UrlError::Form { .. })), "{bad}");
         }
-        assert!(matches!("pulsar+ssl://a:6651".parse::<ServiceUrl>(), Err(UrlError::Tls { .. })));
         assert!(matches!("http://a:8080".parse::<ServiceUrl>(), Err(UrlError::Http { .. })));
     }
 }

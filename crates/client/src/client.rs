@@ -8,12 +8,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pulsar_proto::TopicName;
 use rustc_hash::FxHashMap;
+use tls::ClientTls;
 use tokio::time::sleep;
 
 use crate::address::ServiceUrl;
 use crate::backoff::Backoff;
 use crate::connection::{Connection, Target};
 use crate::consumer::{Consumer, ConsumerOptions};
+use crate::credentials::Credentials;
 use crate::error::{ConnectError, OpenError, RequestError};
 use crate::producer::{Producer, ProducerOptions};
 use crate::reader::{Reader, ReaderOptions, StartPosition};
@@ -30,6 +32,11 @@ pub struct ClientOptions {
     pub connections_per_broker: usize,
     /// The longest wait between two tries to come back.
     pub longest_backoff: Duration,
+    /// Whom the client believes, for `pulsar+ssl://` addresses, which are refused without it.
+    pub tls: Option<ClientTls>,
+    pub credentials: Credentials,
+    /// Which of the addresses that brokers advertise is asked for; `None`: the first.
+    pub listener: Option<String>,
 }
 
 impl Default for ClientOptions {
@@ -39,6 +46,9 @@ impl Default for ClientOptions {
             operation_timeout: Duration::from_secs(30),
             connections_per_broker: 1,
             longest_backoff: Duration::from_secs(5),
+            tls: None,
+            credentials: Credentials::default(),
+            listener: None,
         }
     }
 }
@@ -151,6 +161,14 @@ impl Client {
         Backoff::new(FIRST_BACKOFF, self.inner.options.longest_backoff)
     }
 
+    pub(crate) fn is_tls(&self) -> bool {
+        self.inner.url.is_tls()
+    }
+
+    pub(crate) fn listener(&self) -> Option<&str> {
+        self.inner.options.listener.as_deref()
+    }
+
     /// A connection to any of the brokers of the service URL.
     pub(crate) async fn any_broker(&self) -> Result<(Target, Connection), ConnectError> {
         let hosts = self.inner.url.hosts();
@@ -194,7 +212,12 @@ impl Client {
         if let Some(connection) = slot.as_ref().filter(|connection| !connection.is_lost()) {
             return Ok(connection.clone());
         }
-        let connection = Connection::open(target, options.connect_timeout, options.operation_timeout).await?;
+        let tls = match (self.inner.url.is_tls(), &options.tls) {
+            (false, _) => None,
+            (true, Some(tls)) => Some(tls),
+            (true, None) => return Err(ConnectError::NoTls { address: target.physical.clone() }),
+        };
+        let connection = Connection::open(target, tls, options).await?;
         if self.inner.slots.lock().closed {
             connection.close();
             return Err(ConnectError::Closed);

@@ -8,11 +8,20 @@ use pulsar_proto::proto::ServerError;
 use pulsar_proto::topic_name::NameError;
 use thiserror::Error;
 
+use crate::credentials::CredentialsError;
+
 /// Why there is no connection.
 #[derive(Debug, Clone, Error)]
 pub enum ConnectError {
     #[error("cannot connect to {address}")]
     Connect { address: String, source: Arc<std::io::Error> },
+    /// The server is not believed, or ended the handshake.
+    #[error("cannot speak TLS with {address}")]
+    Tls { address: String, source: Arc<std::io::Error> },
+    #[error("{address} is to be reached over TLS, but the client has no settings for it")]
+    NoTls { address: String },
+    #[error("cannot show credentials to {address}")]
+    Credentials { address: String, source: CredentialsError },
     #[error("{address} did not complete the handshake within {after:?}")]
     Timeout { address: String, after: Duration },
     #[error("{address} refused the connection: {message} ({code:?})")]

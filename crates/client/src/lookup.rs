@@ -26,9 +26,10 @@ enum Step {
     Refused,
 }
 
-/// `asked`: where the answer came from.
-fn next_step(answer: &CommandLookupTopicResponse, asked: &Target) -> Step {
-    let address = answer.broker_service_url.as_deref().and_then(|url| url.parse::<ServiceUrl>().ok());
+/// `asked`: where the answer came from. `is_tls`: how brokers are spoken to; who has begun with TLS never goes on in clear.
+fn next_step(answer: &CommandLookupTopicResponse, asked: &Target, is_tls: bool) -> Step {
+    let url = if is_tls { &answer.broker_service_url_tls } else { &answer.broker_service_url };
+    let address = url.as_deref().and_then(|url| url.parse::<ServiceUrl>().ok()).filter(|url| url.is_tls() == is_tls);
     let address = address.and_then(|url| url.hosts().first().cloned());
     match (answer.response(), address) {
         // Through the address that was asked: a proxy passes it on, a standalone server is meant itself.
@@ -59,11 +60,12 @@ impl Client {
                     topic: topic.to_owned(),
                     request_id,
                     authoritative: Some(authoritative),
+                    advertised_listener_name: self.listener().map(str::to_owned),
                     ..Default::default()
                 })
                 .await?;
             let Command::LookupTopicResponse(answer) = answer else { return Err(connection.unexpected()) };
-            match next_step(&answer, &asked) {
+            match next_step(&answer, &asked, self.is_tls()) {
                 Step::Connect(target) => return Ok(self.connection(&target).await?),
                 Step::Ask { target, authoritative: now } => {
                     connection = self.lookup_connection(&target).await?;
@@ -126,7 +128,7 @@ mod tests {
                 proxy_through_service_url: Some(proxy),
                 ..Default::default()
             };
-            assert_eq!(next_step(&answer, &Target::direct("p:1")), expected, "{answer:?}");
+            assert_eq!(next_step(&answer, &Target::direct("p:1"), false), expected, "{answer:?}");
         };
         let b = Target::direct("b:2");
         let behind = Target { physical: "p:1".to_owned(), behind_proxy: Some("b:2".to_owned()) };
@@ -137,5 +139,22 @@ mod tests {
         check(Redirect, "pulsar://b:2", true, false, Step::Ask { target: b, authoritative: true });
         check(Failed, "pulsar://b:2", false, false, Step::Refused);
         check(Redirect, "pulsar+ssl://b:2", false, false, Step::Refused);
+    }
+
+    #[test]
+    fn who_speaks_tls_goes_on_with_tls() {
+        for (clear, tls, expected) in [
+            (Some("pulsar://b:2"), Some("pulsar+ssl://b:3"), Step::Connect(Target::direct("b:3"))),
+            (Some("pulsar://b:2"), None, Step::Refused),
+            (None, Some("pulsar://b:2"), Step::Refused),
+        ] {
+            let answer = CommandLookupTopicResponse {
+                broker_service_url: clear.map(str::to_owned),
+                broker_service_url_tls: tls.map(str::to_owned),
+                response: Some(Connect as i32),
+                ..Default::default()
+            };
+            assert_eq!(next_step(&answer, &Target::direct("p:1"), true), expected, "{answer:?}");
+        }
     }
 }

@@ -19,8 +19,21 @@ pub struct OutgoingMessage {
     pub event_time_ms: Option<u64>,
     /// Milliseconds since 1970; not before, on shared and key_shared subscriptions. Such a message is never in a batch.
     pub deliver_at_ms: Option<u64>,
+    /// There is no value, which is not the same as an empty one. Never in a batch, as is what has one of the next two.
+    pub is_null: bool,
+    /// The clusters that it may be replicated to; empty: as the topic's policies say.
+    pub replicate_to: Vec<String>,
+    /// Of the payload, as the server numbers its versions.
+    pub schema_version: Option<i64>,
     /// Anything; it does not travel but comes back with the receipt.
     pub tag: Option<u64>,
+}
+
+impl OutgoingMessage {
+    /// It says something that only an entry of its own can say.
+    pub fn stands_alone(&self) -> bool {
+        self.deliver_at_ms.is_some() || self.is_null || !self.replicate_to.is_empty() || self.schema_version.is_some()
+    }
 }
 
 impl From<Bytes> for OutgoingMessage {
@@ -43,6 +56,11 @@ impl MessageId {
     /// Ledger, entry, partition and place in the batch.
     pub fn id(&self) -> Id {
         self.id
+    }
+
+    /// The bytes that clients of all languages keep.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.id.to_bytes(i32::try_from(self.batch_size).unwrap_or(0))
     }
 }
 
@@ -77,6 +95,8 @@ pub struct Message {
     pub sequence_id: u64,
     /// A tombstone: there is no value, which is not the same as an empty one.
     pub is_null: bool,
+    /// Of the payload; messages in batches do not say.
+    pub schema_version: Option<i64>,
 }
 
 impl Message {

@@ -5,7 +5,7 @@ use rand::Rng;
 
 use crate::client::{Client, random};
 use crate::consumer::{Consumer, ConsumerOptions, Durability, Start};
-use crate::error::{OpenError, ReceiveError};
+use crate::error::{OpenError, ReceiveError, RequestError};
 use crate::message::Message;
 
 /// Where a reader begins.
@@ -25,11 +25,15 @@ pub enum StartPosition {
 pub struct ReaderOptions {
     /// Messages of each partition that may be on their way or wait here. At least 1.
     pub receiver_queue: u32,
+    /// Of each key only the last message, where the server has compacted the topic.
+    pub read_compacted: bool,
+    /// `None`: five random letters.
+    pub name: Option<String>,
 }
 
 impl Default for ReaderOptions {
     fn default() -> Self {
-        ReaderOptions { receiver_queue: 1000 }
+        ReaderOptions { receiver_queue: 1000, read_compacted: false, name: None }
     }
 }
 
@@ -55,6 +59,8 @@ impl Reader {
         let options = ConsumerOptions {
             durability: Durability::NonDurable,
             receiver_queue: options.receiver_queue,
+            read_compacted: options.read_compacted,
+            name: options.name,
             ..Default::default()
         };
         let consumer = Consumer::open(client, &[topic.to_owned()], &subscription, options, Some(start)).await?;
@@ -70,6 +76,19 @@ impl Reader {
         // So that the server sees how far the reader is. If the reader is closed that does not matter any more.
         let _ = self.consumer.acknowledge_cumulative(message.id());
         Ok(message)
+    }
+
+    /// The last message that the server would give to this reader now; entry -1: there is none.
+    ///
+    /// # Errors
+    /// [`RequestError`]: ask again.
+    pub async fn last_message_id(&self) -> Result<Id, RequestError> {
+        self.consumer.last_message_id().await
+    }
+
+    /// Whether the topic was terminated and its last message has come.
+    pub fn has_ended(&self) -> bool {
+        self.consumer.has_ended()
     }
 
     /// Closes the reader; the server forgets its position.

@@ -140,8 +140,16 @@ fn tighten(root: &Path) {
     for folder in inner.chain([root.to_owned()]) {
         let Ok(found) = std::fs::symlink_metadata(&folder) else { continue };
         let is_open = found.is_dir() && found.uid() == user && found.mode() & 0o077 != 0;
-        if is_open && let Err(error) = std::fs::set_permissions(&folder, Permissions::from_mode(PRIVATE_FOLDER)) {
-            tracing::warn!(folder = %folder.display(), %error, "other users can read this folder, and that cannot be changed");
+        if !is_open {
+            continue;
+        }
+        let mode = format!("{:o}", found.mode() & 0o777);
+        match std::fs::set_permissions(&folder, Permissions::from_mode(PRIVATE_FOLDER)) {
+            // Whoever has read it through his group hears why he cannot any more.
+            Ok(()) => tracing::info!(folder = %folder.display(), mode, "closed this folder to other users"),
+            Err(error) => {
+                tracing::warn!(folder = %folder.display(), %error, "other users can read this folder, and that cannot be changed");
+            }
         }
     }
 }

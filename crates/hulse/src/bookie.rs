@@ -94,8 +94,20 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     process::start_and_serve(async |operator| serve(&args, &keys, operator).await)
 }
 
+/// What a start would refuse before it opens anything.
+pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
+    let keys = Keys::parse(values)?;
+    Site::of(&keys)?;
+    settings::tls(&keys)?;
+    if keys.auto_recovery_daemon_enabled {
+        remote_config(&keys)?;
+    }
+    Ok(())
+}
+
 /// Says what becomes of the keys that nothing acts on.
 pub(crate) fn explain_absent(values: &Values) {
+    values.doubts().iter().for_each(|doubt| warn!("{doubt}"));
     let mut needless: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (key, value, absent) in values.absent_of_bookie() {
         match absent {

@@ -19,8 +19,9 @@ use tracing::info;
 
 use self::settings::Site;
 use self::stores::Stores;
-use crate::config::{self, Cluster, Host, Of, Serving, Values};
-use crate::front::{Front, Place, Ports};
+use crate::config::{self, BookieTls, Cluster, Host, Of, Offer, Serving, Values};
+use crate::dialling;
+use crate::front::{self, Front, Place, Ports};
 use crate::memory::Budget;
 use crate::process::{self, AnyError, Log, MemoryLimit, Operator};
 
@@ -52,21 +53,37 @@ pub(crate) struct Args {
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let values = Values::read(Of::Broker, args.conf.as_deref(), &args.sets)?;
-    let (serving, keys) = (Serving::parse(&values)?, Cluster::parse(&values)?);
+    let (serving, keys, offer) = (Serving::parse(&values)?, Cluster::parse(&values)?, Offer::parse(&values)?);
+    let bookie_tls = BookieTls::parse(&values)?;
     args.log.start();
     values.tell_without_effect();
-    process::start_and_serve(async |operator| serve(&args, &serving, &keys, operator).await)
+    process::start_and_serve(async |operator| serve(&args, &serving, &keys, &offer, &bookie_tls, operator).await)
 }
 
-async fn serve(args: &Args, serving: &Serving, keys: &Cluster, operator: Operator) -> Result<(), AnyError> {
+/// What a start would refuse before it opens anything.
+pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
+    Site::of(&Cluster::parse(values)?)?;
+    dialling::to_bookies(&BookieTls::parse(values)?)?;
+    front::check(&Serving::parse(values)?, &Offer::parse(values)?)
+}
+
+async fn serve(
+    args: &Args,
+    serving: &Serving,
+    keys: &Cluster,
+    offer: &Offer,
+    bookie_tls: &BookieTls,
+    operator: Operator,
+) -> Result<(), AnyError> {
     let site = Site::of(keys)?;
-    let ports = Ports::take(keys.bind_address.0, serving)?;
+    let tls_to_bookies = dialling::to_bookies(bookie_tls)?;
+    let ports = Ports::take(keys.bind_address.0, serving, offer)?;
     let host = advertised_host(&keys.advertised_address, ports.address)?;
     let stores = Stores::connect(&site, keys).await?;
     stores.check_cluster(&site).await?;
 
     let budget = Budget::share_out(args.limit.memory_limit);
-    let bookies = bookies::connect(&stores, &site, &host, serving, keys, &budget).await?;
+    let bookies = bookies::connect(&stores, &site, &host, serving, keys, tls_to_bookies, &budget).await?;
     let cache = CacheBudget::new(budget.entry_cache as u64).with_read_budget(budget.read_cache as u64);
     let explicit_lac_interval = match keys.explicit_lac_interval_ms {
         0 => None,
@@ -83,15 +100,21 @@ async fn serve(args: &Args, serving: &Serving, keys: &Cluster, operator: Operato
         cluster: site.cluster.clone(),
         host,
         is_alone: false,
+        web_sockets: keys.web_sockets,
+        transactions: keys.transactions,
         metadata_url: site.metadata.to_string(),
         configuration_url: site.configuration.to_string(),
         bookies: Vec::new(),
-        // Whoever may ask for the settings need not be able to read the ledgers.
-        runtime: [&serving.runtime[..], &keys.runtime]
-            .concat()
-            .into_iter()
-            .filter(|(key, _)| *key != "managedLedgerPassword")
-            .collect(),
+        runtime: [
+            &serving.runtime[..],
+            &offer.tls.runtime,
+            &offer.between.runtime,
+            &offer.strangers.runtime,
+            &offer.guard.keys.runtime,
+            &bookie_tls.runtime,
+            &keys.runtime,
+        ]
+        .concat(),
     };
     let front = Front::open(ports, place, serving, &budget, context, || {}, Vec::new).await?;
     front.announce(&format!("cluster   {} at {}", site.cluster, site.metadata));

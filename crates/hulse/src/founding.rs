@@ -1,5 +1,6 @@
 //! `hulse initialize-cluster-metadata`: what a cluster needs before its first broker starts.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,12 +27,18 @@ pub(crate) struct Args {
     /// Older form of the same (-zk)
     #[arg(long, value_name = "HOST:PORT,…", hide = true)]
     zookeeper: Option<Address>,
+    /// Certificates and login for that store, as metadataStoreConfigPath names them (-mscp)
+    #[arg(long, value_name = "FILE")]
+    metadata_store_config_path: Option<PathBuf>,
     /// Where tenants, namespaces and clusters are, if several clusters share them (-cms)
     #[arg(long, value_name = "URL")]
     configuration_metadata_store: Option<Address>,
     /// Older form of the same (-cs)
     #[arg(long, value_name = "HOST:PORT,…", hide = true, alias = "global-zookeeper")]
     configuration_store: Option<Address>,
+    /// Certificates and login for that one (-cmscp)
+    #[arg(long, value_name = "FILE")]
+    configuration_metadata_store_config_path: Option<PathBuf>,
     /// Where clients and other clusters will reach its admin REST: http://host:8080 (-uw)
     #[arg(long, value_name = "URL", value_parser = url("http://"))]
     web_service_url: String,
@@ -100,13 +107,14 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
 async fn found(args: Args) -> Result<(), AnyError> {
     let address = args.metadata_store.or(args.zookeeper).expect("one of them is required");
     let configuration = args.configuration_metadata_store.or(args.configuration_store);
-    let options = ConnectOptions {
+    let options = |config_path| ConnectOptions {
+        config_path,
         session_timeout: Duration::from_millis(args.zookeeper_session_timeout_ms.into()),
         ..ConnectOptions::default()
     };
-    let local = metadata::connect(&address, &options).await?;
+    let local = metadata::connect(&address, &options(args.metadata_store_config_path)).await?;
     let shared: Arc<dyn MetadataStore> = match configuration.filter(|other| *other != address) {
-        Some(other) => metadata::connect(&other, &options).await?,
+        Some(other) => metadata::connect(&other, &options(args.configuration_metadata_store_config_path)).await?,
         None => local.clone(),
     };
     if args.existing_bk_metadata_service_uri.is_none() {

@@ -1,23 +1,30 @@
 //! The front of a broker, the same in `hulse standalone` and `hulse broker`: its ports, the broker behind them, its doors, and the
 //! order in which they start and stop. What lies behind it, metadata and bookies, is the process's own.
 
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use admin::{Admin, Sample, Settings};
-use broker::native::{ConnectionLimits, NativeConfig, NativeDoor};
-use broker::{Broker, BrokerConfig, Listener};
+use broker::{Broker, BrokerConfig, Changes, ChangingSettings, Listener, TransactionsConfig};
+use client::{Client, ClientOptions, UrlError};
+use identity::BadSettings;
 use managed_ledger::Context;
+use native::{ConnectionLimits, NativeConfig, NativeDoor, Port};
 use thiserror::Error;
+use tls::ServerTls;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tracing::warn;
+use websocket::WebSockets;
 
-use crate::config::{self, Serving};
+use crate::config::{self, CHANGING, Doorkeepers, Offer, OwnCredentialsError, Serving};
+use crate::dialling::{self, DiallingError};
 use crate::memory::Budget;
-use crate::process::AnyError;
+use crate::process::{self, AnyError};
 use crate::samples;
+use crate::tls_ports::{self, TlsPortError};
 
 /// The version of the original whose behaviour clients are told to expect.
 const ORIGINAL_VERSION: &str = "4.0.1";
@@ -26,15 +33,48 @@ const ORIGINAL_VERSION: &str = "4.0.1";
 pub(crate) struct Ports {
     /// Where both listen.
     pub(crate) address: IpAddr,
-    native: TcpListener,
-    web: TcpListener,
+    /// `None`: there is only the one for TLS.
+    native: Option<TcpListener>,
+    native_tls: Option<(TcpListener, ServerTls)>,
+    /// `None`: there is only the one for HTTPS.
+    web: Option<TcpListener>,
+    web_tls: Option<(TcpListener, ServerTls)>,
+    /// Of `bindAddresses`, by the name of their listener: each name has a door of its own.
+    named: BTreeMap<String, Vec<Port>>,
+    further_web: Vec<(TcpListener, Option<ServerTls>)>,
+    web_limits: admin::Limits,
+    max_half_open: Option<usize>,
+    texts: native::TextLimits,
+    doorkeepers: Doorkeepers,
+    /// What this broker shows to others.
+    between_brokers: ClientOptions,
 }
+
+/// Shown where strangers may come in.
+const OPEN: &str = "everybody who reaches this address can read, change and delete everything: set authenticationEnabled=true \
+                    (and authenticationProviders), or bindAddress=127.0.0.1";
 
 /// Why the ports cannot be had.
 #[derive(Debug, Error)]
 pub(crate) enum PortError {
     #[error("cannot listen on {address} ({key}); another program may use the port: choose one with --set {key}=PORT")]
     Listen { key: &'static str, address: SocketAddr, source: std::io::Error },
+    #[error(
+        "cannot listen on {address} (bindAddresses): it needs an address of this machine, and a port that nothing else has"
+    )]
+    Further { address: SocketAddr, source: std::io::Error },
+    #[error(
+        "bindAddresses has a port for `{listener}`: add the address that its clients are told to advertisedListeners"
+    )]
+    NotAdvertised { listener: String },
+    #[error(transparent)]
+    Tls(#[from] TlsPortError),
+    #[error("clients could not prove who they are")]
+    Doorkeepers(#[from] BadSettings),
+    #[error("this broker could not prove to others who it is")]
+    OwnCredentials(#[from] OwnCredentialsError),
+    #[error(transparent)]
+    Dialling(#[from] DiallingError),
 }
 
 /// What only the process knows of its broker.
@@ -44,6 +84,8 @@ pub(crate) struct Place {
     pub(crate) host: String,
     /// It is a cluster by itself: what a new cluster needs is created, and clients stay with the address that they used.
     pub(crate) is_alone: bool,
+    pub(crate) web_sockets: bool,
+    pub(crate) transactions: bool,
     pub(crate) metadata_url: String,
     /// Where tenants, namespaces and clusters are.
     pub(crate) configuration_url: String,
@@ -55,34 +97,123 @@ pub(crate) struct Place {
 
 /// A broker that serves.
 pub(crate) struct Front {
+    /// Where strangers may come in without a word.
+    open_at: Option<IpAddr>,
     broker: Broker,
-    door: NativeDoor,
-    web: JoinHandle<std::io::Result<()>>,
+    doors: Vec<NativeDoor>,
+    web: JoinHandle<()>,
     stop_web: oneshot::Sender<()>,
+    sockets: Option<WebSockets>,
 }
 
-impl Ports {
-    /// To be called before anything is opened: a clash must not cost a recovery.
-    pub(crate) fn take(address: IpAddr, keys: &Serving) -> Result<Ports, PortError> {
-        Ok(Ports {
-            address,
-            native: listen(address, keys.broker_service_port, "brokerServicePort")?,
-            web: listen(address, keys.web_service_port, "webServicePort")?,
+/// What the keys say about ports, checked, before any is taken.
+struct Checked {
+    native_tls: Option<ServerTls>,
+    web_tls: Option<ServerTls>,
+    doorkeepers: Doorkeepers,
+    between_brokers: ClientOptions,
+}
+
+impl Checked {
+    fn new(keys: &Serving, offer: &Offer) -> Result<Checked, PortError> {
+        let further = &keys.bind_addresses.0;
+        let is_told = |name| keys.advertised_listeners.by_name.contains_key(name);
+        if let Some(port) = further.iter().find(|port| !port.is_web && !is_told(&port.listener)) {
+            return Err(PortError::NotAdvertised { listener: port.listener.clone() });
+        }
+        let secured = || further.iter().filter(|port| port.is_secured);
+        let for_native = offer.tls.broker_service_port_tls.0.is_some() || secured().any(|port| !port.is_web);
+        let for_web = offer.strangers.web_service_port_tls.0.is_some() || secured().any(|port| port.is_web);
+        tls_ports::check_counted_on(&offer.tls, for_native || for_web)?;
+        Ok(Checked {
+            doorkeepers: offer.guard.doorkeepers()?,
+            between_brokers: dialling::to_brokers(&offer.between, offer.guard.own_credentials()?)?,
+            native_tls: for_native.then(|| tls_ports::offered(&offer.tls)).transpose()?,
+            web_tls: for_web.then(|| tls_ports::offered(&offer.tls.of_web())).transpose()?,
         })
     }
 }
 
-fn listen(address: IpAddr, port: u16, key: &'static str) -> Result<TcpListener, PortError> {
+impl Ports {
+    /// To be called before anything is opened: a clash must not cost a recovery.
+    pub(crate) fn take(address: IpAddr, keys: &Serving, offer: &Offer) -> Result<Ports, PortError> {
+        let max_files = process::max_open_files();
+        let Checked { native_tls, web_tls, doorkeepers, between_brokers } = Checked::new(keys, offer)?;
+        let clear = || listen(address, keys.broker_service_port, "brokerServicePort");
+        let clear_web = || listen(address, keys.web_service_port, "webServicePort");
+        let secured = |port: Option<u16>, key, tls: &Option<ServerTls>| -> Result<_, PortError> {
+            port.zip(tls.clone()).map(|(port, tls)| Ok((listen(address, port, key)?, tls))).transpose()
+        };
+        let mut ports = Ports {
+            address,
+            doorkeepers,
+            between_brokers,
+            native: offer.has_clear_port.then(clear).transpose()?,
+            native_tls: secured(offer.tls.broker_service_port_tls.0, "brokerServicePortTls", &native_tls)?,
+            web: offer.has_clear_web_port.then(clear_web).transpose()?,
+            web_tls: secured(offer.strangers.web_service_port_tls.0, "webServicePortTls", &web_tls)?,
+            named: BTreeMap::new(),
+            further_web: Vec::new(),
+            web_limits: offer.strangers.of_web(max_files),
+            max_half_open: offer.strangers.half_open(max_files),
+            texts: offer.strangers.texts(),
+        };
+        for port in &keys.bind_addresses.0 {
+            let listener = bind(port.address).map_err(|source| PortError::Further { address: port.address, source })?;
+            if port.is_web {
+                ports.further_web.push((listener, web_tls.clone().filter(|_| port.is_secured)));
+            } else {
+                let tls = native_tls.clone().filter(|_| port.is_secured);
+                ports.named.entry(port.listener.clone()).or_default().push(Port { listener, tls });
+            }
+        }
+        Ok(ports)
+    }
+}
+
+/// What [`Ports::take`] and [`Front::open`] would refuse, whichever ports are free.
+pub(crate) fn check(keys: &Serving, offer: &Offer) -> Result<(), AnyError> {
+    Checked::new(keys, offer)?;
+    config::first_listener(keys)?;
+    Ok(())
+}
+
+pub(crate) fn listen(address: IpAddr, port: u16, key: &'static str) -> Result<TcpListener, PortError> {
     let address = SocketAddr::new(address, port);
-    let failed = |source| PortError::Listen { key, address, source };
-    let socket =
-        socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None).map_err(failed)?;
+    bind(address).map_err(|source| PortError::Listen { key, address, source })
+}
+
+fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
     // A restart must not wait for the last run's connections to leave TIME_WAIT.
-    socket.set_reuse_address(true).map_err(failed)?;
-    socket.set_nonblocking(true).map_err(failed)?;
-    socket.bind(&address.into()).map_err(failed)?;
-    socket.listen(1024).map_err(failed)?;
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(1024)?;
     Ok(socket.into())
+}
+
+/// They stand on a client of this broker, which connects with the first session and finds the brokers of other topics through it.
+fn sockets(keys: &Serving, own: &str, options: ClientOptions) -> Result<WebSockets, UrlError> {
+    let settings = websocket::Settings {
+        max_frame_bytes: keys.web_socket_max_frame_bytes.0 as usize,
+        idle_timeout: Duration::from_millis(keys.web_socket_idle_timeout_ms.0.into()),
+        ping_every: u64::try_from(keys.web_socket_ping_seconds)
+            .ok()
+            .filter(|every| *every > 0)
+            .map(Duration::from_secs),
+    };
+    Ok(WebSockets::new(Client::new(own.parse()?, options), settings))
+}
+
+/// Where this process reaches its own port in clear text.
+fn from_within(port: SocketAddr) -> String {
+    let host = match port.ip() {
+        ip if ip.is_unspecified() && ip.is_ipv4() => IpAddr::from(Ipv4Addr::LOCALHOST),
+        ip if ip.is_unspecified() => IpAddr::from(Ipv6Addr::LOCALHOST),
+        ip => ip,
+    };
+    format!("pulsar://{}", SocketAddr::new(host, port.port()))
 }
 
 impl Front {
@@ -97,67 +228,123 @@ impl Front {
         founded: impl FnOnce(),
         more_samples: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
     ) -> Result<Front, AnyError> {
-        let Place { host, is_alone, .. } = place;
-        let (port, web_port) = (ports.native.local_addr()?.port(), ports.web.local_addr()?.port());
+        let Place { host, is_alone, transactions, web_sockets, .. } = place;
+        let mut addresses = keys.bind_addresses.0.iter().map(|port| port.address.ip()).chain([ports.address]);
+        let open_at = addresses.rfind(|address| ports.doorkeepers.is_none() && !address.is_loopback());
+        let url = |scheme: &str, listener: Option<&TcpListener>| {
+            let port = listener.map(TcpListener::local_addr).transpose()?.map(|address| address.port());
+            Ok::<_, std::io::Error>(port.map(|port| format!("{scheme}://{host}:{port}")))
+        };
+        let clear = url("pulsar", ports.native.as_ref())?;
+        let secured = url("pulsar+ssl", ports.native_tls.as_ref().map(|(listener, _)| listener))?;
+        let clear_web = url("http", ports.web.as_ref())?;
+        let secured_web = url("https", ports.web_tls.as_ref().map(|(listener, _)| listener))?;
+        let own_web = clear_web.as_ref().or(secured_web.as_ref()).and_then(|url| url.split_once("://"));
         let Listener { broker_service_url, broker_service_url_tls, broker_http_url, broker_https_url } =
             config::first_listener(keys)?.cloned().unwrap_or_default();
-        let config = BrokerConfig {
-            cluster: place.cluster,
+        let (cluster, broker_id) = (place.cluster, own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
+        let service_url_tls = broker_service_url_tls.or(secured);
+        // Without a port in clear text there is one address for everything.
+        let service_url = broker_service_url.or(clear).or_else(|| service_url_tls.clone()).unwrap_or_default();
+        let web_service_url_tls = broker_https_url.or(secured_web);
+        let web_service_url = broker_http_url.or(clear_web).or_else(|| web_service_url_tls.clone()).unwrap_or_default();
+        let door_count = 1 + ports.named.len();
+        let budget = Budget { publish_buffer: budget.publish_buffer / door_count, ..*budget };
+        let configure = move |keys: &Serving| BrokerConfig {
+            cluster: cluster.clone(),
             founds_cluster: is_alone,
-            broker_id: format!("{host}:{web_port}"),
-            service_url: broker_service_url.unwrap_or_else(|| format!("pulsar://{host}:{port}")),
-            service_url_tls: broker_service_url_tls,
-            web_service_url: broker_http_url.unwrap_or_else(|| format!("http://{host}:{web_port}")),
-            web_service_url_tls: broker_https_url,
-            ..config::broker_config(keys, budget)
+            transactions: transactions.then(|| TransactionsConfig {
+                max_active: config::limit(keys.max_active_transactions).map(|limit| limit as usize),
+            }),
+            broker_id: broker_id.clone(),
+            service_url: service_url.clone(),
+            service_url_tls: service_url_tls.clone(),
+            web_service_url: web_service_url.clone(),
+            web_service_url_tls: web_service_url_tls.clone(),
+            ..config::broker_config(keys, &budget)
         };
-        let broker = Broker::start(config, storage).await?;
+        let broker = Broker::start(configure(keys), storage).await?;
         founded();
+        let at_start = keys.clone();
+        let configure = move |changes: &Changes| match at_start.changed(changes) {
+            Ok(keys) => Ok(configure(&keys)),
+            Err(error) => Err(error.to_string()),
+        };
+        broker.follow_settings(ChangingSettings { keys: CHANGING, configure: Box::new(configure) }).await?;
+        let secured = broker.config().service_url_tls.clone().filter(|_| ports.between_brokers.tls.is_some());
+        let clear = ports.native.as_ref().map(TcpListener::local_addr).transpose()?.map(from_within);
+        let sockets = match secured.or(clear).filter(|_| web_sockets) {
+            Some(own) => Some(sockets(keys, &own, ports.between_brokers.clone())?),
+            None => None,
+        };
+        let (of_native, of_admin) = ports.doorkeepers.unzip();
         let native = NativeConfig {
+            texts: ports.texts,
+            authentication: of_native,
             server_version: format!("Pulsar Server{ORIGINAL_VERSION}"),
             standalone: is_alone,
             limits: ConnectionLimits {
                 total: config::limit(keys.broker_max_connections).map(|count| count as usize),
                 per_ip: config::limit(keys.broker_max_connections_per_ip).map(|count| count as usize),
+                half_open: ports.max_half_open.map(|all| all.div_ceil(door_count)),
             },
         };
-        let door = NativeDoor::serve(broker.clone(), native, vec![ports.native])?;
-        let native_stats = door.stats_source();
+        let clear = ports.native.map(|listener| Port { listener, tls: None });
+        let secured = ports.native_tls.map(|(listener, tls)| Port { listener, tls: Some(tls) });
+        let native_ports = clear.into_iter().chain(secured).collect();
+        let mut doors = vec![NativeDoor::serve(broker.clone(), native.clone(), native_ports)?];
+        for (listener, ports) in ports.named {
+            doors.push(NativeDoor::serve(broker.behind(&listener), native.clone(), ports)?);
+        }
+        let native_stats: Vec<_> = doors.iter().map(NativeDoor::stats_source).collect();
         let settings = Settings {
+            authentication: of_admin,
+            between_brokers: ports.between_brokers,
             version: ORIGINAL_VERSION,
             status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),
-            force_delete_tenant_allowed: keys.force_delete_tenant_allowed,
-            force_delete_namespace_allowed: keys.force_delete_namespace_allowed,
             topic_metrics: keys.expose_topic_level_metrics,
             consumer_metrics: keys.expose_consumer_level_metrics,
             producer_metrics: keys.expose_producer_level_metrics,
+            bundle_metrics: keys.expose_bundles_metrics,
             metadata_url: place.metadata_url,
             configuration_url: place.configuration_url,
             bookies: place.bookies,
             runtime: place.runtime,
+            stop: Some(process::ask_to_stop),
+            is_secret: Some(config::is_secret),
         };
         let admin = Admin::new(broker.clone(), settings, move || {
-            let connections = samples::connections(&native_stats(), &host);
+            let connections = samples::sums(native_stats.iter().map(|stats| samples::connections(&stats(), &host)));
             connections.into_iter().chain(more_samples()).chain(samples::process()).collect()
-        });
-        let listener = tokio::net::TcpListener::from_std(ports.web)?;
+        })
+        .with_sockets(sockets.clone());
+        let clear = ports.web.map(|listener| (listener, None));
+        let secured = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
+        let listener = |(socket, tls)| Ok(admin::Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls });
+        let web_ports =
+            clear.into_iter().chain(secured).chain(ports.further_web).map(listener).collect::<std::io::Result<_>>()?;
         let (stop_web, web_stopped) = oneshot::channel::<()>();
         let web = tokio::spawn(async move {
-            admin::serve(listener, admin, async {
+            admin::serve(web_ports, ports.web_limits, admin, async {
                 // A dropped sender stops the door as well.
                 let _ = web_stopped.await;
             })
             .await
         });
-        Ok(Front { broker, door, web, stop_web })
+        Ok(Front { open_at, broker, doors, web, stop_web, sockets })
     }
 
     /// Tells whoever started the process where it serves; `more`: one line about what lies behind it.
     pub(crate) fn announce(&self, more: &str) {
         let config = self.broker.config();
         let (url, web) = (&config.service_url, &config.web_service_url);
+        let secured = config.service_url_tls.as_ref().filter(|secured| *secured != url);
+        let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
         tools::say(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
-        tools::say(&format!("  clients   {url}\n  REST      {web}\n  {more}"));
+        tools::say(&format!("  clients   {url}{secured}\n  REST      {web}\n  {more}"));
+        if let Some(address) = self.open_at {
+            tools::say(&format!("  WARNING   {address} is OPEN: {OPEN}"));
+        }
         tools::say(&format!("  try       curl {web}/admin/v2/brokers/health"));
         // Test containers and scripts wait for this line of the original.
         let (_, port) = config.broker_id.rsplit_once(':').unwrap_or_default();
@@ -170,11 +357,16 @@ impl Front {
     /// Clients hear what became of their messages before their connections end; then the topics are closed. What lies behind is the
     /// caller's to close.
     pub(crate) async fn stop(self) {
-        let Front { broker, door, web, stop_web } = self;
-        let within: Duration = broker.config().shutdown_timeout;
+        let Front { broker, doors, web, stop_web, sockets, .. } = self;
+        let within: Duration = broker.settings().shutdown_timeout;
         let clean = tokio::time::timeout(within, async {
+            if let Some(sockets) = sockets {
+                sockets.close().await;
+            }
             broker.send_clients_away().await;
-            door.stop().await;
+            for door in doors {
+                door.stop().await;
+            }
             let _ = stop_web.send(());
             broker.shutdown().await;
         })

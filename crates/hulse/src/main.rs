@@ -2,11 +2,13 @@
 //!
 //! What lives here: [`config`] (published keys and where their values come from), [`standalone`] (one process with
 //! everything in it), [`broker`] and [`bookie`] (the nodes of a cluster), [`founding`] (what a cluster needs before its first broker),
-//! [`front`] (what clients see of a broker, the same in both), [`process`] (what all of them have), [`autorecovery`] (what copies the entries of lost ones; [`recovering`]: the same
+//! [`front`] (what clients see of a broker, the same in both; [`tls_ports`]: its certificates), [`process`] (what all of them have), [`autorecovery`] (what copies the entries of lost ones; [`recovering`]: the same
 //! beside a bookie), [`data_folder`] (who owns a folder and which format it has), [`backup`] (copies of it; [`control`]: how a running
 //! server is asked for one), [`halves`] (whether
 //! metadata store and log belong together), [`bookie_access`] (the adapter
-//! between the ledger client and a bookie in the same process). `hulse client` and `hulse perf` are the room `tools`.
+//! between the ledger client and a bookie in the same process). `hulse client`, `hulse perf` and `hulse tokens` are the room `tools`,
+//! `hulse admin` is the room `admin-cli`; [`completion`] tells shells what may come next. [`proxy`] stands before
+//! the brokers of a cluster; [`configuring`] says what a process would make of its keys.
 //! What it must never know: how any of them works inside.
 
 #![cfg_attr(
@@ -23,9 +25,12 @@ mod backup;
 mod bookie;
 mod bookie_access;
 mod broker;
+mod completion;
 mod config;
+mod configuring;
 mod control;
 mod data_folder;
+mod dialling;
 mod found;
 mod founding;
 mod front;
@@ -34,18 +39,21 @@ mod halves;
 mod logging;
 mod memory;
 mod process;
+mod process_list;
+mod proxy;
 mod recovering;
 mod samples;
 mod shell;
 mod standalone;
+mod tls_ports;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{Parser, Subcommand, ValueEnum as _};
 
 /// Apache Pulsar and Apache BookKeeper in one small, fast binary.
 #[derive(Debug, Parser)]
-#[command(name = "hulse", version, arg_required_else_help = true)]
+#[command(name = "hulse", version = version(), arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -66,20 +74,39 @@ enum Command {
     /// Copy the entries of lost bookies to others: auto-recovery as a process of its own
     #[command(name = "autorecovery")]
     AutoRecovery(autorecovery::Args),
+    /// Run a proxy: one address at which clients reach all brokers of a cluster
+    Proxy(proxy::Args),
+    /// Look after any Pulsar server with the commands of the original's `pulsar-admin` (`hulse admin --help`)
+    #[command(disable_help_flag = true)]
+    Admin(AdminArgs),
     /// Produce, consume or read a few messages, on any Pulsar server
     Client(tools::client::Arguments),
     /// Put load on any Pulsar server and measure it
     #[command(subcommand)]
     Perf(tools::perf::Command),
+    /// Create and check the keys and tokens by which clients prove who they are
+    #[command(subcommand)]
+    Tokens(tools::tokens::Command),
     /// Look after bookies and ledgers with the commands of the original's `bookkeeper shell` (`hulse shell help`)
     #[command(disable_help_flag = true)]
     Shell(shell::Args),
+    Completion(completion::Args),
+    /// Show, check and explain a configuration without starting anything
+    #[command(subcommand)]
+    Config(configuring::Command),
     /// List the configuration keys that take effect, with unit, default and meaning
     Keys,
 }
 
+/// Everything is read by the room itself, in the original's way.
+#[derive(Debug, clap::Args)]
+struct AdminArgs {
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    arguments: Vec<String>,
+}
+
 fn main() -> ExitCode {
-    match Cli::parse_from(tools::long_options(std::env::args_os())).command {
+    match Cli::parse_from(tools::long_options(tools::called_as(process_list::take_arguments()))).command {
         Command::Standalone(args) => ended(standalone::run(args)),
         Command::Backup(args) => {
             logging::start_for_tool();
@@ -92,6 +119,11 @@ fn main() -> ExitCode {
         }
         Command::Bookie(args) => ended(bookie::run(args)),
         Command::AutoRecovery(args) => ended(autorecovery::run(args)),
+        Command::Proxy(args) => ended(proxy::run(args)),
+        Command::Admin(args) => {
+            logging::start_for_tool();
+            admin_cli::run(&args.arguments)
+        }
         Command::Client(arguments) => {
             logging::start_for_tool();
             tools::client::run(arguments)
@@ -100,18 +132,22 @@ fn main() -> ExitCode {
             logging::start_for_tool();
             tools::perf::run(command)
         }
+        Command::Tokens(command) => tools::tokens::run(&command),
         Command::Shell(args) => {
             logging::start_for_tool();
             shell::run(args)
         }
+        Command::Completion(args) => {
+            tools::say(&completion::text::<Cli>(args));
+            ExitCode::SUCCESS
+        }
+        Command::Config(command) => {
+            logging::start_for_tool();
+            ended(configuring::run(command))
+        }
         Command::Keys => {
-            let serving = config::Serving::rows();
-            let tables = [
-                ("standalone", [config::Standalone::rows(), serving].concat()),
-                ("broker", [config::Cluster::rows(), serving].concat()),
-                ("bookie", config::Bookie::rows().to_vec()),
-            ];
-            for (at, (process, rows)) in tables.into_iter().enumerate() {
+            for (at, of) in config::Of::value_variants().iter().enumerate() {
+                let (process, rows) = (of.name(), of.rows());
                 let gap = if at == 0 { "" } else { "\n" };
                 if !tools::say(&format!("{gap}# hulse {process}\n{}", config::text(&rows).trim_end())) {
                     break;
@@ -120,6 +156,11 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
     }
+}
+
+/// Packages name their commit, too. Other builds do not: each commit would have them built anew.
+fn version() -> &'static str {
+    option_env!("HULSE_VERSION").unwrap_or(env!("CARGO_PKG_VERSION"))
 }
 
 /// How a server ended, for whoever started it.

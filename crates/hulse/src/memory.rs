@@ -52,6 +52,8 @@ pub(crate) struct Budget {
     pub(crate) index_cache: usize,
     /// What the bookie's compaction holds while it merges segments.
     pub(crate) compaction: usize,
+    /// The keys of topics that are being compacted.
+    pub(crate) topic_compaction: usize,
 }
 
 /// The smallest limit with which every part can still hold the largest message.
@@ -77,9 +79,10 @@ impl Budget {
             read_cache: counted / 16,
             reads: counted / 8,
             publish_buffer: counted / 4,
-            outbound_buffer: counted / 4,
+            outbound_buffer: counted / 16 * 3,
             index_cache: counted / 32,
             compaction: counted / 32,
+            topic_compaction: counted / 16,
         }
     }
 
@@ -120,7 +123,8 @@ mod tests {
                 + budget.publish_buffer
                 + budget.outbound_buffer
                 + budget.index_cache
-                + budget.compaction;
+                + budget.compaction
+                + budget.topic_compaction;
             assert!(sum as u64 <= (mb << 20) * 3 / 4, "{mb} MB: {budget:?}");
         }
     }

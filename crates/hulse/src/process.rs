@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use rustix::process::{Resource, Rlimit, Signal, getpid, getrlimit, kill_process, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tracing::info;
@@ -38,6 +39,16 @@ impl Log {
         heap::give_back_large_blocks();
         logging::start(self.log_format);
     }
+}
+
+/// How many files and connections this process may have open. `None`: as many as it likes.
+///
+/// The limit that a process is started with is low for old programs' sake; it may raise it itself up to another one, and does.
+pub(crate) fn max_open_files() -> Option<usize> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raised = current != maximum && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok();
+    let in_force = if raised { maximum } else { current };
+    in_force.and_then(|files| usize::try_from(files).ok())
 }
 
 /// Serves on this thread until that has ended.
@@ -119,6 +130,12 @@ impl Operator {
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// As if the operator had sent the signal.
+pub(crate) fn ask_to_stop() {
+    // A process may always signal itself.
+    let _ = kill_process(getpid(), Signal::TERM);
 }
 
 /// Waits for the operator; says what the process was sent.

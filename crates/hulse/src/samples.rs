@@ -13,7 +13,7 @@ fn counter(name: &'static str, value: u64) -> Sample {
 }
 
 /// `host`: where clients reach this broker.
-pub(crate) fn connections(native: &broker::native::NativeStats, host: &str) -> Vec<Sample> {
+pub(crate) fn connections(native: &native::NativeStats, host: &str) -> Vec<Sample> {
     // The original calls even what only grows a gauge here.
     let connection = |name, value| {
         let labels = vec![("broker", host.to_owned()), ("metric", "broker_connection".to_owned())];
@@ -27,6 +27,15 @@ pub(crate) fn connections(native: &broker::native::NativeStats, host: &str) -> V
         connection("pulsar_connection_create_fail_count", native.refused),
         gauge("pulsar_broker_throttled_connections", native.paused),
     ]
+}
+
+/// Adds up lists that have the same series in the same order.
+pub(crate) fn sums(lists: impl Iterator<Item = Vec<Sample>>) -> Vec<Sample> {
+    let add = |mut sums: Vec<Sample>, more: Vec<Sample>| {
+        sums.iter_mut().zip(more).for_each(|(sum, one)| sum.value += one.value);
+        sums
+    };
+    lists.reduce(add).unwrap_or_default()
 }
 
 /// Of the bookie in this process.

@@ -20,9 +20,9 @@ use tracing::{info, warn};
 use self::switches::Switches;
 use crate::backup::Running;
 use crate::bookie_access::InProcess;
-use crate::config::{self, Host, Of, Serving, Standalone, Values};
+use crate::config::{self, Host, Of, Offer, Serving, Standalone, Values};
 use crate::control::Control;
-use crate::front::{Front, Place, Ports};
+use crate::front::{self, Front, Place, Ports};
 use crate::halves::{self, Accepted};
 use crate::memory::Budget;
 use crate::process::{self, AnyError, Log, MemoryLimit, stop_signal};
@@ -76,15 +76,20 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     args.original.check()?;
     let sets: Vec<String> = args.original.settings().into_iter().chain(args.sets.iter().cloned()).collect();
     let values = Values::read(Of::Standalone, args.conf.as_deref(), &sets)?;
-    let (serving, keys) = (Serving::parse(&values)?, Standalone::parse(&values)?);
+    let (serving, keys, offer) = (Serving::parse(&values)?, Standalone::parse(&values)?, Offer::parse(&values)?);
     args.log.start();
     values.tell_without_effect();
     args.original.tell_without_effect();
-    process::block_on(serve(&args, &serving, &keys))
+    process::block_on(serve(&args, &serving, &keys, &offer))
 }
 
-async fn serve(args: &Args, serving: &Serving, keys: &Standalone) -> Result<(), AnyError> {
-    let ports = Ports::take(keys.bind_address.0, serving)?;
+/// What a start would refuse before it opens anything.
+pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
+    front::check(&Serving::parse(values)?, &Offer::parse(values)?)
+}
+
+async fn serve(args: &Args, serving: &Serving, keys: &Standalone, offer: &Offer) -> Result<(), AnyError> {
+    let ports = Ports::take(keys.bind_address.0, serving, offer)?;
     let budget = Budget::share_out(args.limit.memory_limit);
     let storage = Storage::open(args, serving, keys, &budget).await?;
     let metadata_url = format!("embedded://{}", std::path::absolute(args.data_dir.join("metadata"))?.display());
@@ -92,10 +97,20 @@ async fn serve(args: &Args, serving: &Serving, keys: &Standalone) -> Result<(), 
         cluster: keys.cluster_name.clone(),
         host: advertised_host(&keys.advertised_address, ports.address),
         is_alone: true,
+        web_sockets: keys.web_sockets,
+        transactions: keys.transactions,
         configuration_url: metadata_url.clone(),
         metadata_url,
         bookies: vec![BOOKIE.to_owned()],
-        runtime: [&serving.runtime[..], &keys.runtime].concat(),
+        runtime: [
+            &serving.runtime[..],
+            &offer.tls.runtime,
+            &offer.between.runtime,
+            &offer.strangers.runtime,
+            &offer.guard.keys.runtime,
+            &keys.runtime,
+        ]
+        .concat(),
     };
     let bookie = Arc::clone(&storage.bookie);
     let context = storage.context(serving, &budget);

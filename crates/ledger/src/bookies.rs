@@ -6,6 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bookkeeper_proto::BookieId;
 
+use crate::placement::Groups;
 use crate::{BookieAccess, Quorums};
 
 /// The bookies of a cluster.
@@ -33,6 +34,23 @@ pub trait Bookies: Send + Sync {
         position: usize,
         avoided: &BTreeSet<BookieId>,
     ) -> Result<BookieId, NotEnoughBookies>;
+
+    /// [`Self::choose`] for a ledger that may be kept to groups of its own. Bookies that know no groups are everybody's.
+    fn choose_in(&self, _groups: Option<&Groups>, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
+        self.choose(quorums)
+    }
+
+    /// [`Self::replace`] for such a ledger.
+    fn replace_in(
+        &self,
+        _groups: Option<&Groups>,
+        quorums: Quorums,
+        ensemble: &[BookieId],
+        position: usize,
+        avoided: &BTreeSet<BookieId>,
+    ) -> Result<BookieId, NotEnoughBookies> {
+        self.replace(quorums, ensemble, position, avoided)
+    }
 
     /// Whether there may ever be somebody to take over. If not, a writer ends its ledger at once when a bookie fails.
     fn can_replace(&self) -> bool;

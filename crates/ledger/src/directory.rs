@@ -32,8 +32,8 @@ pub use self::connections::RemoteBookies;
 pub use self::known::{DirectoryConfig, Listing};
 pub use self::quarantine::QuarantineConfig;
 
-use self::known::Known;
-use crate::placement::{Placed, RACKS_PATH, RackMap};
+use self::known::{Known, Wanted};
+use crate::placement::{Groups, Placed, RACKS_PATH, RackMap};
 use crate::remote::RemoteConfig;
 use crate::{BookieAccess, Bookies, NotEnoughBookies, Quorums};
 
@@ -116,7 +116,11 @@ impl Bookies for RegisteredBookies {
     }
 
     fn choose(&self, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
-        self.directory.place(|State { known, rng, .. }, now| known.choose(now, quorums, rng))
+        self.choose_in(None, quorums)
+    }
+
+    fn choose_in(&self, groups: Option<&Groups>, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
+        self.directory.place(|State { known, rng, .. }, now| known.choose(now, Wanted { quorums, groups }, rng))
     }
 
     fn replace(
@@ -126,9 +130,21 @@ impl Bookies for RegisteredBookies {
         position: usize,
         avoided: &BTreeSet<BookieId>,
     ) -> Result<BookieId, NotEnoughBookies> {
+        self.replace_in(None, quorums, ensemble, position, avoided)
+    }
+
+    fn replace_in(
+        &self,
+        groups: Option<&Groups>,
+        quorums: Quorums,
+        ensemble: &[BookieId],
+        position: usize,
+        avoided: &BTreeSet<BookieId>,
+    ) -> Result<BookieId, NotEnoughBookies> {
+        let wanted = Wanted { quorums, groups };
         let successors = self
             .directory
-            .place(|State { known, rng, .. }, now| known.replace(now, quorums, ensemble, position, avoided, rng))?;
+            .place(|State { known, rng, .. }, now| known.replace(now, wanted, ensemble, position, avoided, rng))?;
         Ok(successors.into_iter().next().expect("one position was to be filled"))
     }
 

@@ -20,7 +20,7 @@ pub enum LedgerError {
     WrongPassword { ledger: LedgerId },
     #[error("ledger {ledger} lies on bookie {bookie}, which cannot be reached from here")]
     UnknownBookie { ledger: LedgerId, bookie: BookieId },
-    #[error("no ledger can be created now: bookies are down or have a full disk")]
+    #[error("no ledger can be created now: the cluster is too small for it, or bookies are down or have a full disk")]
     NotEnoughBookies(#[from] NotEnoughBookies),
     #[error(
         "ledger {ledger} cannot have an ensemble of {ensemble}, a write quorum of {write} and an ack quorum of {ack}"

@@ -19,6 +19,7 @@ use rand::rngs::StdRng;
 
 pub use self::replicas::Speculation;
 use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
+use crate::placement::Groups;
 use crate::{BookieAccess, LedgerError, LedgerWriter, OnFailure, Quorums, Seats, list, recover};
 
 /// How often a compare-and-set that others win is tried again. Each loss is somebody's progress, so this is plenty.
@@ -97,6 +98,7 @@ pub(crate) struct Layout {
     pub(crate) quorums: Quorums,
     pub(crate) segments: Vec<Segment>,
     pub(crate) digester: Digester,
+    pub(crate) groups: Option<Box<Groups>>,
     /// The position, modulo the ensemble, of whom sticky reads ask first: who answered last. Ledgers begin at different ones.
     reads_begin_at: AtomicI64,
 }
@@ -109,6 +111,7 @@ pub(crate) struct Versioned {
 
 /// A ledger that is about to be created.
 struct Draft {
+    quorums: Quorums,
     ensemble: Vec<(BookieId, Arc<dyn BookieAccess>)>,
     metadata: LedgerMetadata,
 }
@@ -151,7 +154,12 @@ impl Ledgers {
 
     /// Creates a ledger. No bookie is contacted.
     pub async fn create(&self, custom: Vec<(String, Bytes)>) -> Result<NewLedger, LedgerError> {
-        let draft = self.draft(custom).await?;
+        self.create_on(self.config.quorums, custom).await
+    }
+
+    /// The same, on so many bookies. A [`Groups::note`] in `custom` keeps it to those groups.
+    pub async fn create_on(&self, quorums: Quorums, custom: Vec<(String, Bytes)>) -> Result<NewLedger, LedgerError> {
+        let draft = self.draft(quorums, self.config.digest, custom).await?;
         for _ in 0..MAX_TRIES {
             let ledger = self.draw_id().await?;
             // An id whose ledger may still come is given up: it will be an empty one that nobody knows.
@@ -168,7 +176,16 @@ impl Ledgers {
     /// # Errors
     /// [`LedgerError::Exists`]. After an unknown outcome the ledger may exist, then or later: better choose another id.
     pub async fn create_as(&self, ledger: LedgerId, custom: Vec<(String, Bytes)>) -> Result<NewLedger, LedgerError> {
-        let draft = self.draft(custom).await?;
+        self.create_with(ledger, self.config.digest, custom).await
+    }
+
+    pub(crate) async fn create_with(
+        &self,
+        ledger: LedgerId,
+        digest: DigestType,
+        custom: Vec<(String, Bytes)>,
+    ) -> Result<NewLedger, LedgerError> {
+        let draft = self.draft(self.config.quorums, digest, custom).await?;
         match self.claim(ledger, &draft.metadata).await? {
             Claim::Ours => self.begin(ledger, draft),
             Claim::Theirs => Err(LedgerError::Exists { ledger }),
@@ -281,12 +298,12 @@ impl Ledgers {
         list::list(&*self.store).await
     }
 
-    /// Whether a new ledger could take entries now.
+    /// Whether a new ledger on so many bookies could take entries now.
     ///
     /// # Errors
-    /// [`LedgerError::NotEnoughBookies`]: too many are read-only.
-    pub fn check_writable(&self) -> Result<(), LedgerError> {
-        Ok(self.bookies.check_writable(self.config.quorums)?)
+    /// [`LedgerError::NotEnoughBookies`]: there are too few, or too many are read-only.
+    pub fn check_writable(&self, quorums: Quorums) -> Result<(), LedgerError> {
+        Ok(self.bookies.check_writable(quorums)?)
     }
 
     /// What the store says about a ledger; `None` if it does not know it.
@@ -306,8 +323,8 @@ impl Ledgers {
         self.bookies.reach(id).await.ok_or_else(|| LedgerError::UnknownBookie { ledger, bookie: id.clone() })
     }
 
-    /// Of new ledgers.
-    pub(crate) fn quorums(&self) -> Quorums {
+    /// Of new ledgers for which nothing else is said.
+    pub fn quorums(&self) -> Quorums {
         self.config.quorums
     }
 
@@ -316,9 +333,13 @@ impl Ledgers {
     }
 
     /// A ledger that has everything but an id.
-    async fn draft(&self, custom: Vec<(String, Bytes)>) -> Result<Draft, LedgerError> {
-        let quorums = self.config.quorums;
-        let ensemble = self.choose_ensemble().await?;
+    async fn draft(
+        &self,
+        quorums: Quorums,
+        digest: DigestType,
+        custom: Vec<(String, Bytes)>,
+    ) -> Result<Draft, LedgerError> {
+        let ensemble = self.choose_ensemble(quorums, Groups::of(&custom)).await?;
         let metadata = LedgerMetadata {
             ensemble_size: quorums.ensemble() as u32,
             write_quorum: quorums.write() as u32,
@@ -328,33 +349,37 @@ impl Ledgers {
                 first_entry: EntryId(0),
                 bookies: ensemble.iter().map(|(id, _)| id.clone()).collect(),
             }],
-            digest: Some(self.config.digest),
+            digest: Some(digest),
             password: Some(self.config.password.clone()),
             created_ms: None,
             custom,
             creator_token: Some(self.tokens.lock().random_range(0..=i64::MAX)),
         };
-        Ok(Draft { ensemble, metadata })
+        Ok(Draft { quorums, ensemble, metadata })
     }
 
-    fn begin(&self, ledger: LedgerId, Draft { ensemble, metadata }: Draft) -> Result<NewLedger, LedgerError> {
+    fn begin(&self, ledger: LedgerId, Draft { quorums, ensemble, metadata }: Draft) -> Result<NewLedger, LedgerError> {
         let digester = self.remember(ledger, &metadata)?.digester.clone();
         let on_failure = match self.bookies.can_replace() {
             false => OnFailure::Seal,
             true if self.config.delays_ensemble_changes => OnFailure::ReplaceWhenNeeded,
             true => OnFailure::Replace,
         };
-        let writer = LedgerWriter::new(ledger, self.config.quorums, on_failure, digester, self.key());
-        Ok(NewLedger { writer, seats: Seats::new(ledger, ensemble) })
+        let writer = LedgerWriter::new(ledger, quorums, on_failure, digester, self.key());
+        Ok(NewLedger { writer, seats: Seats::new(ledger, quorums, ensemble) })
     }
 
     /// Bookies for a new ledger, with the ways to them.
-    async fn choose_ensemble(&self) -> Result<Vec<(BookieId, Arc<dyn BookieAccess>)>, LedgerError> {
-        let wanted = self.config.quorums.ensemble();
+    async fn choose_ensemble(
+        &self,
+        quorums: Quorums,
+        groups: Option<Groups>,
+    ) -> Result<Vec<(BookieId, Arc<dyn BookieAccess>)>, LedgerError> {
+        let wanted = quorums.ensemble();
         let mut available = 0;
         for _ in 0..MAX_TRIES {
             let mut reached = Vec::with_capacity(wanted);
-            for id in self.bookies.choose(self.config.quorums)? {
+            for id in self.bookies.choose_in(groups.as_ref(), quorums)? {
                 match self.bookies.reach(&id).await {
                     Some(access) => reached.push((id, access)),
                     // It went just now; the next choice is another one.
@@ -464,6 +489,7 @@ impl Ledgers {
         let layout = Arc::new(Layout {
             quorums,
             segments: metadata.segments.clone(),
+            groups: Groups::of(&metadata.custom).map(Box::new),
             digester: Digester::new(digest, &self.config.password),
             reads_begin_at: known.map_or(ledger.0, |known| known.reads_begin_at.load(Ordering::Relaxed)).into(),
         });
@@ -474,7 +500,7 @@ impl Ledgers {
         Ok(layout)
     }
 
-    async fn layout_of(&self, ledger: LedgerId) -> Result<Arc<Layout>, LedgerError> {
+    pub(crate) async fn layout_of(&self, ledger: LedgerId) -> Result<Arc<Layout>, LedgerError> {
         let known = self.layouts.lock().get(&ledger).cloned();
         match known {
             Some(layout) => Ok(layout),

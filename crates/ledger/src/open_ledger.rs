@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use bookkeeper_proto::{AddDone, AddSink, EntryId, LedgerId};
+use bookkeeper_proto::{AddDone, AddSink, DigestType, EntryId, LedgerId};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
@@ -51,6 +51,16 @@ impl Ledgers {
         custom: Vec<(String, Bytes)>,
     ) -> Result<OpenLedger<'_>, LedgerError> {
         Ok(OpenLedger::new(self, self.create_as(ledger, custom).await?))
+    }
+
+    /// The same for readers who expect this digest, whatever is configured.
+    pub async fn write_with(
+        &self,
+        ledger: LedgerId,
+        digest: DigestType,
+        custom: Vec<(String, Bytes)>,
+    ) -> Result<OpenLedger<'_>, LedgerError> {
+        Ok(OpenLedger::new(self, self.create_with(ledger, digest, custom).await?))
     }
 }
 

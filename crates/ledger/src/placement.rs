@@ -7,6 +7,7 @@
 //! **Invariants.** No bookie stands in an ensemble twice. If the wanted racks and regions can be covered by every write quorum, they
 //! are.
 
+mod groups;
 mod location;
 mod policy;
 mod racks;
@@ -20,6 +21,7 @@ use bookkeeper_proto::BookieId;
 use rand::Rng;
 use rand::seq::SliceRandom;
 
+pub use self::groups::Groups;
 pub use self::location::Location;
 pub use self::policy::{Minimum, Policy};
 pub use self::racks::{RACKS_PATH, RackMap, RackMapError, Racks};

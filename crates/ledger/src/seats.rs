@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, Seat};
 
-use crate::{BookieAccess, EnsembleChange, ExplicitLac, LacNews, WriterEvent};
+use crate::{BookieAccess, EnsembleChange, ExplicitLac, LacNews, Quorums, WriterEvent};
 
 /// The bookies that are, or were, in the ensemble of a ledger that is being written, with the way to each.
 pub struct Seats {
     ledger: LedgerId,
+    quorums: Quorums,
     /// By seat.
     taken: Vec<(BookieId, Arc<dyn BookieAccess>)>,
     /// By position in the ensemble.
@@ -20,6 +21,7 @@ pub struct Seats {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Vacancies {
     pub(crate) ledger: LedgerId,
+    pub(crate) quorums: Quorums,
     pub(crate) first_entry: EntryId,
     pub(crate) positions: Vec<usize>,
     /// As it is now, the failed ones included.
@@ -47,8 +49,8 @@ pub struct Successor {
 
 impl Seats {
     /// In the order of the first ensemble.
-    pub(crate) fn new(ledger: LedgerId, bookies: Vec<(BookieId, Arc<dyn BookieAccess>)>) -> Seats {
-        Seats { ledger, ensemble: (0..bookies.len() as u32).map(Seat).collect(), taken: bookies }
+    pub(crate) fn new(ledger: LedgerId, quorums: Quorums, bookies: Vec<(BookieId, Arc<dyn BookieAccess>)>) -> Seats {
+        Seats { ledger, quorums, ensemble: (0..bookies.len() as u32).map(Seat).collect(), taken: bookies }
     }
 
     /// Where an add for that seat goes.
@@ -77,6 +79,7 @@ impl Seats {
         let failed = change.positions.iter().map(|position| ensemble[*position].clone());
         Vacancies {
             ledger: self.ledger,
+            quorums: self.quorums,
             first_entry: change.first_entry,
             positions: change.positions.clone(),
             avoided: if change.is_first_try { failed.collect() } else { BTreeSet::new() },

@@ -15,14 +15,12 @@ impl Ledgers {
     /// Where nobody is found, or the metadata cannot be written, the positions stay vacant. A write whose outcome is unknown
     /// does no harm then: the writer counts no ack of a vacant position, whoever stands there.
     pub async fn replace_bookies(&self, vacancies: &Vacancies) -> Succession {
-        let Vacancies { ledger, first_entry, ensemble, avoided, .. } = vacancies;
+        let &Vacancies { ledger, quorums, first_entry, ref ensemble, ref avoided, ref positions } = vacancies;
         avoided.iter().for_each(|failed| self.bookies().note_failure(failed));
-        // What is written here was made here.
-        let quorums = self.quorums();
         let mut changed = ensemble.clone();
         let mut successors = Vec::new();
-        for &position in &vacancies.positions {
-            if let Some(successor) = self.successor(*ledger, quorums, &changed, position, avoided.clone()).await {
+        for &position in positions {
+            if let Some(successor) = self.successor(ledger, quorums, &changed, position, avoided.clone()).await {
                 changed[position] = successor.bookie.clone();
                 successors.push(successor);
             }
@@ -30,7 +28,7 @@ impl Ledgers {
         if successors.is_empty() {
             return Succession::Found(successors);
         }
-        match self.write_ensemble(*ledger, *first_entry, &changed).await {
+        match self.write_ensemble(ledger, first_entry, &changed).await {
             Ok(true) => {
                 for Successor { position, bookie, .. } in &successors {
                     tracing::info!(%ledger, from = %first_entry, failed = %ensemble[*position], successor = %bookie, "bookie replaced");
@@ -54,8 +52,14 @@ impl Ledgers {
         position: usize,
         mut avoided: BTreeSet<BookieId>,
     ) -> Option<Successor> {
+        let groups = match self.layout_of(ledger).await {
+            Ok(layout) => layout.groups.clone(),
+            // That it is gone shows when the successor is to be named.
+            Err(LedgerError::NotFound { .. }) => None,
+            Err(_) => return None,
+        };
         loop {
-            let bookie = match self.bookies().replace(quorums, ensemble, position, &avoided) {
+            let bookie = match self.bookies().replace_in(groups.as_deref(), quorums, ensemble, position, &avoided) {
                 Ok(bookie) => bookie,
                 Err(error) => {
                     tracing::debug!(%ledger, failed = %ensemble[position], %error, "nobody can take over from a bookie");

@@ -104,6 +104,24 @@ fn a_failed_bookie_is_replaced_and_misses_nothing() {
 }
 
 #[test]
+fn a_ledger_keeps_the_quorums_it_was_made_with() {
+    let cluster = cluster(4, (1, 1, 1));
+    let created = run(cluster.ledgers.create_on(Quorums::new(3, 3, 2).unwrap(), vec![])).unwrap();
+    let mut writing = Writing::new(created);
+    let ledger = writing.writer.ledger();
+    cluster.add(&mut writing, b"a");
+    cluster.kill(1);
+    cluster.add(&mut writing, b"b");
+    assert_eq!(cluster.segments(ledger), "0:012 1:032");
+    assert!([0, 2, 3].iter().all(|&bookie| cluster.bookies[bookie].stored(ledger, 1).is_some()));
+    let metadata = cluster.metadata(ledger);
+    assert_eq!((metadata.ensemble_size, metadata.write_quorum, metadata.ack_quorum), (3, 3, 2));
+    let refused = run(cluster.ledgers.create_on(Quorums::new(5, 3, 2).unwrap(), vec![])).err().unwrap();
+    let source = std::error::Error::source(&refused).unwrap().to_string();
+    assert_eq!(source, "5 bookies are needed, and only 4 take entries");
+}
+
+#[test]
 fn an_entry_that_needs_a_successor_waits_for_it() {
     let cluster = cluster(3, (2, 2, 2));
     let mut writing = cluster.begin();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bookkeeper_proto::layout::HIERARCHICAL_LAYOUT;
 use bookkeeper_proto::ledger_path::ledger_path;
-use bookkeeper_proto::{BookieError, EntryId, LedgerId, LedgerMetadata, LedgerState, Remedy};
+use bookkeeper_proto::{BookieError, DigestType, EntryId, LedgerId, LedgerMetadata, LedgerState, Remedy};
 use bytes::Bytes;
 use common::{MemoryBookie, ScriptedStore, Writing, client, run};
 use ledger::{LedgerError, Ledgers, LedgersConfig, Verify, WriterEvent, initialize};
@@ -150,6 +150,20 @@ fn a_caller_may_choose_the_id() {
     cluster.store.fail_once("put", "/ledgers/00", MetadataError::OutcomeUnknown { reason: "test".into() });
     assert_eq!(create(9).unwrap_err().remedy(), Remedy::OutcomeUnknown);
     assert_eq!(run(cluster.ledgers.list()).unwrap(), [7, 8, i64::MAX].map(LedgerId));
+}
+
+#[test]
+fn a_caller_may_choose_the_digest() {
+    let cluster = cluster();
+    run(async {
+        let custom = vec![("component".to_owned(), Bytes::from_static(b"test"))];
+        let mut written = cluster.ledgers.write_with(LedgerId(7), DigestType::Crc32, custom).await.unwrap();
+        written.add(Bytes::from_static(b"one")).unwrap();
+        written.close().await.unwrap();
+        let read = cluster.ledgers.read(LedgerId(7), EntryId(0), EntryId(0), 0).await.unwrap();
+        assert_eq!(read[0].payload(), &b"one"[..]);
+    });
+    assert_eq!(cluster.metadata(LedgerId(7)).digest, Some(DigestType::Crc32));
 }
 
 #[test]

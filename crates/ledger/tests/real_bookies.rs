@@ -15,7 +15,7 @@ use bookkeeper_proto::{
 };
 use bytes::Bytes;
 use disk::simulated::SimDisk;
-use ledger::remote::{Protocol, RemoteBookie, RemoteConfig, RemoteTls, RemoteTlsFiles};
+use ledger::remote::{Protocol, RemoteBookie, RemoteConfig, RemoteTlsFiles};
 use ledger::{BookieAccess, ExplicitLac, Ledgers, LedgersConfig, Quorums};
 use metadata::MemoryStore;
 use rand::SeedableRng;
@@ -252,6 +252,8 @@ fn encrypted_and_only_with_those_that_are_trusted() {
         trusted: Some(at("authority.pem")),
         require_client_certificate,
         refresh: None,
+        is_required: true,
+        ..TlsConfig::default()
     };
     let gone = || Err(BookieError::Gone { ledger: LEDGER });
     for (server, authority, has_identity, works) in [
@@ -264,7 +266,7 @@ fn encrypted_and_only_with_those_that_are_trusted() {
     ] {
         let bookie = Bookie::start(1, server);
         let identity = has_identity.then(|| (at("client.pem"), at("client.key")));
-        let tls = RemoteTls::from_files(&RemoteTlsFiles { trusted: at(authority), identity }).unwrap();
+        let tls = RemoteTlsFiles { trusted: at(authority), identity }.open().unwrap();
         runtime().block_on(async {
             let config = RemoteConfig { tls: Some(tls), ..RemoteConfig::default() };
             let client = RemoteBookie::new(&bookie.address, config, &tokio::runtime::Handle::current());
@@ -278,5 +280,5 @@ fn encrypted_and_only_with_those_that_are_trusted() {
         bookie.server.shutdown();
     }
     let missing = RemoteTlsFiles { trusted: at("nothing.pem"), identity: None };
-    assert!(RemoteTls::from_files(&missing).unwrap_err().to_string().contains("nothing.pem"));
+    assert!(missing.open().unwrap_err().to_string().contains("nothing.pem"));
 }

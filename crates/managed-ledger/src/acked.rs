@@ -130,6 +130,20 @@ impl EntrySet {
         }
     }
 
+    /// The entries `64 * index` and following as bits, where there are any.
+    pub(crate) fn words(&self) -> impl Iterator<Item = (usize, u64)> {
+        let words = self.chunks.iter().flat_map(|(&number, chunk)| {
+            (0..WORDS).map(move |index| {
+                let word = match chunk {
+                    Chunk::Full => u64::MAX,
+                    Chunk::Bits { words, .. } => words[index],
+                };
+                (number as usize * WORDS + index, word)
+            })
+        });
+        words.filter(|(_, word)| *word != 0)
+    }
+
     /// The maximal ranges, first and last inclusive, in order.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = (i64, i64)> + '_ {
         let mut at = 0;

@@ -56,10 +56,6 @@ impl Acks {
         self.acked_entries
     }
 
-    pub(crate) fn has_holes(&self) -> bool {
-        self.acked_entries > 0 || !self.partial.is_empty()
-    }
-
     pub(crate) fn contains(&self, position: Position) -> bool {
         position <= self.mark_delete()
             || position.entry.0 >= 0
@@ -172,6 +168,22 @@ impl Acks {
         self.advance(line, changes);
     }
 
+    /// Acknowledges all entries between two positions.
+    pub(crate) fn ack_between(&mut self, after: Position, before: Position, line: &Line, changes: &mut Changes) {
+        let mut at = line.following(after.max(self.mark_delete));
+        while at < before && line.contains(at) {
+            let end = line.get(at.ledger).map_or(0, |part| part.entries as i64);
+            let end = if at.ledger == before.ledger { end.min(before.entry.0) } else { end };
+            self.insert(at.ledger, at.entry.0, end - 1);
+            changes.acked.entry(at.ledger).or_default().insert(at.entry.0, end - 1);
+            let behind = Position { entry: EntryId(end), ..at };
+            self.partial.retain(|position, _| !(at..behind).contains(position));
+            changes.partial.retain(|position| !(at..behind).contains(position));
+            at = line.at_or_after(behind);
+        }
+        self.advance(line, changes);
+    }
+
     fn move_to(&mut self, position: Position, changes: &mut Changes) {
         if position <= self.mark_delete() {
             return;
@@ -245,6 +257,11 @@ impl Acks {
     /// Ledger, first, last (inclusive): all acknowledged beyond the mark-delete position.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = (LedgerId, i64, i64)> + '_ {
         self.acked.iter().flat_map(|(&ledger, set)| set.ranges().map(move |(first, last)| (ledger, first, last)))
+    }
+
+    /// The same as bits: entries `64 * index` and following of the ledger.
+    pub(crate) fn words(&self) -> impl Iterator<Item = (LedgerId, usize, u64)> {
+        self.acked.iter().flat_map(|(&ledger, set)| set.words().map(move |(index, word)| (ledger, index, word)))
     }
 
     pub(crate) fn partial(&self) -> impl Iterator<Item = (Position, &[i64])> {

@@ -11,7 +11,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use pulsar_proto::{EntryFacts, entry_facts};
 
+use crate::entry::Entry;
 use crate::position::Position;
 
 /// The windows of recently written and recently read bytes, shared by all managed ledgers of the process.
@@ -31,7 +33,7 @@ struct Window {
 }
 
 /// What a cached entry takes beside its bytes.
-const ENTRY_OVERHEAD: usize = 64;
+const ENTRY_OVERHEAD: usize = 128;
 
 /// What a block takes beside its entries: header, padding and alignment, each less than 4 KiB.
 const BLOCK_OVERHEAD: u64 = 8 << 10;
@@ -100,8 +102,22 @@ impl CacheBudget {
 
 struct Cached {
     position: Position,
-    data: Bytes,
     stamp: u64,
+    content: Content,
+}
+
+/// An entry's bytes, and what was read out of them so far: nothing before somebody wants it, and then once for all.
+struct Content {
+    data: Bytes,
+    facts: Option<EntryFacts>,
+    key_hash: Option<u32>,
+}
+
+impl Content {
+    fn entry(&mut self, position: Position) -> Entry {
+        let facts = *self.facts.get_or_insert_with(|| EntryFacts::of(&self.data));
+        Entry { position, data: self.data.clone(), facts }
+    }
 }
 
 /// The cache of one managed ledger: its newest entries, without holes, and beside them what was last read from bookies.
@@ -109,10 +125,12 @@ struct Cached {
 pub(crate) struct EntryCache {
     tail: VecDeque<Cached>,
     tail_bytes: usize,
-    read: BTreeMap<Position, Bytes>,
+    read: BTreeMap<Position, Content>,
     /// Oldest read first, with its stamp.
     read_order: VecDeque<(Position, u64)>,
     read_bytes: usize,
+    /// Entries that had to go for others.
+    pub(crate) evicted: u64,
 }
 
 impl EntryCache {
@@ -120,16 +138,18 @@ impl EntryCache {
     pub(crate) fn push(&mut self, position: Position, data: Bytes, budget: &CacheBudget) {
         let stamp = budget.written.enter((data.len() + ENTRY_OVERHEAD) as u64);
         self.tail_bytes += data.len();
-        self.tail.push_back(Cached { position, data, stamp });
+        let content = Content { data, facts: None, key_hash: None };
+        self.tail.push_back(Cached { position, stamp, content });
         self.expire(budget);
     }
 
     /// Adds an entry that a bookie sent, and drops the oldest ones beyond `max_bytes`.
-    pub(crate) fn push_read(&mut self, position: Position, data: Bytes, max_bytes: usize, budget: &CacheBudget) {
+    pub(crate) fn push_read(&mut self, entry: Entry, max_bytes: usize, budget: &CacheBudget) {
+        let Entry { position, data, facts } = entry;
         let stamp = budget.read.enter((data.len() + ENTRY_OVERHEAD) as u64);
         self.read_bytes += data.len();
-        if let Some(old) = self.read.insert(position, data) {
-            self.read_bytes -= old.len();
+        if let Some(old) = self.read.insert(position, Content { data, facts: Some(facts), key_hash: None }) {
+            self.read_bytes -= old.data.len();
             self.read_order.retain(|(other, _)| *other != position);
         }
         self.read_order.push_back((position, stamp));
@@ -139,39 +159,47 @@ impl EntryCache {
 
     fn pop_read(&mut self) -> bool {
         let Some((oldest, _)) = self.read_order.pop_front() else { return false };
-        self.read_bytes -= self.read.remove(&oldest).map_or(0, |data| data.len());
+        self.read_bytes -= self.read.remove(&oldest).map_or(0, |content| content.data.len());
         true
     }
 
-    pub(crate) fn get(&self, position: Position) -> Option<Bytes> {
-        let first = self.tail.front()?.position;
-        let in_tail = if position >= first {
-            // Mostly one ledger without holes: guess the index, else search.
-            let guess = usize::try_from(position.entry.0 - first.entry.0).ok();
-            let guessed = guess.and_then(|index| self.tail.get(index)).filter(|cached| cached.position == position);
-            guessed.or_else(|| {
-                let index = self.tail.binary_search_by_key(&position, |cached| cached.position).ok()?;
-                self.tail.get(index)
-            })
-        } else {
-            None
-        };
-        in_tail.map(|cached| cached.data.clone())
+    pub(crate) fn get(&mut self, position: Position) -> Option<Entry> {
+        self.find(position).map(|content| content.entry(position))
     }
 
-    /// From what was read.
-    pub(crate) fn get_read(&self, position: Position) -> Option<Bytes> {
-        self.read.get(&position).cloned()
+    /// The hash of the entry's key, computed once as long as it is cached.
+    pub(crate) fn key_hash(&mut self, entry: &Entry) -> u32 {
+        match self.find(entry.position) {
+            Some(content) => *content.key_hash.get_or_insert_with(|| entry_facts::key_hash(&entry.data)),
+            None => entry_facts::key_hash(&entry.data),
+        }
+    }
+
+    /// Among what was written last, or else among what was read.
+    fn find(&mut self, position: Position) -> Option<&mut Content> {
+        let first = self.tail.front().map(|cached| cached.position).filter(|first| position >= *first);
+        let index = first.and_then(|first| {
+            // Mostly one ledger without holes: guess the index, else search.
+            let guess = usize::try_from(position.entry.0 - first.entry.0).ok();
+            let is_there = |index: &usize| self.tail.get(*index).is_some_and(|cached| cached.position == position);
+            guess.filter(is_there).or_else(|| self.tail.binary_search_by_key(&position, |cached| cached.position).ok())
+        });
+        match index {
+            Some(index) => Some(&mut self.tail[index].content),
+            None => self.read.get_mut(&position),
+        }
     }
 
     /// Drops what the windows have passed.
     pub(crate) fn expire(&mut self, budget: &CacheBudget) {
         let horizon = budget.written.horizon();
         while self.tail.front().is_some_and(|cached| cached.stamp <= horizon) {
+            self.evicted += 1;
             self.pop();
         }
         let horizon = budget.read.horizon();
         while self.read_order.front().is_some_and(|(_, stamp)| *stamp <= horizon) {
+            self.evicted += 1;
             self.pop_read();
         }
     }
@@ -192,7 +220,7 @@ impl EntryCache {
 
     fn pop(&mut self) {
         if let Some(cached) = self.tail.pop_front() {
-            self.tail_bytes -= cached.data.len();
+            self.tail_bytes -= cached.content.data.len();
         }
         if self.tail.is_empty() {
             // An idle topic keeps no buffer.
@@ -230,18 +258,19 @@ mod tests {
 
     #[test]
     fn reads_are_bounded_and_found() {
+        let hundred = |ledger, entry| Entry::new(Position::new(ledger, entry), Bytes::from(vec![entry as u8; 100]));
         let mut cache = EntryCache::default();
         let budget = CacheBudget::new(0).with_read_budget(3 * (100 + ENTRY_OVERHEAD as u64));
         for entry in 0..10 {
-            cache.push_read(Position::new(1, entry), Bytes::from(vec![entry as u8; 100]), 500, &CacheBudget::new(0));
+            cache.push_read(hundred(1, entry), 500, &CacheBudget::new(0));
         }
         assert_eq!(cache.bytes(), 500);
-        assert!(cache.get_read(Position::new(1, 4)).is_none());
-        assert_eq!(cache.get_read(Position::new(1, 5)).unwrap()[0], 5);
+        assert!(cache.get(Position::new(1, 4)).is_none());
+        assert_eq!(cache.get(Position::new(1, 5)).unwrap(), hundred(1, 5));
         let mut other = EntryCache::default();
         for entry in 0..10 {
-            cache.push_read(Position::new(1, entry), Bytes::from(vec![entry as u8; 100]), 500, &budget);
-            other.push_read(Position::new(2, entry), Bytes::from(vec![entry as u8; 100]), 500, &budget);
+            cache.push_read(hundred(1, entry), 500, &budget);
+            other.push_read(hundred(2, entry), 500, &budget);
         }
         cache.expire(&budget);
         assert_eq!((cache.bytes(), other.bytes()), (100, 200));

@@ -2,10 +2,18 @@
 
 use std::time::Duration;
 
+use ledger::Quorums;
+use ledger::placement::Groups;
+
 /// When ledgers roll over, what is retained, how cursors are written. Shared by all managed ledgers of a namespace;
 /// the broker hands over an overridden copy where policies say so.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ManagedLedgerConfig {
+    /// On how many bookies new ledgers lie, those of cursors included (`PersistencePolicies`). `None`: as all of this process
+    /// (`managedLedgerDefaultEnsembleSize` and its like).
+    pub quorums: Option<Quorums>,
+    /// On which bookies they lie (the bookie affinity group). `None`: as all of this process.
+    pub groups: Option<Groups>,
     /// `managedLedgerMaxEntriesPerLedger`, 50 000.
     pub max_entries_per_ledger: u64,
     /// `managedLedgerMaxSizePerLedgerMbytes`, 2048 MB. In bytes.
@@ -31,18 +39,20 @@ pub struct ManagedLedgerConfig {
     /// `autoSkipNonRecoverableData`, off. Whether readers go on behind entries that are lost; see
     /// [`ManagedLedger::skip_lost`](crate::ManagedLedger::skip_lost).
     pub skips_lost_entries: bool,
-    /// Ours: a full snapshot of a cursor at least every so many entries of its ledger, unless the snapshot is larger
-    /// than everything written since the one before.
-    pub cursor_snapshot_entries: u64,
-    /// Ours: the most ranges in one entry of a cursor ledger; larger snapshots take several entries.
+    /// `managedLedgerMaxUnackedRangesToPersist`, 10 000: the most ranges, and the most partly acknowledged batches, in one entry of a cursor
+    /// ledger. A broker of the original that takes over knows no more; our own go on with all there are.
     pub max_ranges_per_cursor_entry: usize,
     /// Ours: bytes one read from a bookie may bring.
     pub read_bytes: usize,
+    /// Ours: whether entries get a time and an index. Not where they are no messages, and readers expect nothing before them.
+    pub adds_entry_metadata: bool,
 }
 
 impl Default for ManagedLedgerConfig {
     fn default() -> Self {
         ManagedLedgerConfig {
+            quorums: None,
+            groups: None,
             max_entries_per_ledger: 50_000,
             max_bytes_per_ledger: 2048 << 20,
             min_rollover_time: Duration::from_secs(10 * 60),
@@ -54,9 +64,9 @@ impl Default for ManagedLedgerConfig {
             max_ranges_in_metadata: 1000,
             explicit_lac_interval: None,
             skips_lost_entries: false,
-            cursor_snapshot_entries: 1000,
             max_ranges_per_cursor_entry: 10_000,
             read_bytes: 1 << 20,
+            adds_entry_metadata: true,
         }
     }
 }
@@ -71,6 +81,13 @@ impl ManagedLedgerConfig {
             Duration::ZERO
         }
     }
+}
+
+/// The numbers of a persistence policy; `None` if no ledger can have them.
+#[must_use]
+pub fn quorums_of_policy(ensemble: i32, write_quorum: i32, ack_quorum: i32) -> Option<Quorums> {
+    let [ensemble, write, ack] = [ensemble, write_quorum, ack_quorum].map(|count| u32::try_from(count).unwrap_or(0));
+    Quorums::new(ensemble, write, ack)
 }
 
 /// What is kept of consumed ledgers. The default deletes on consumption.

@@ -1,23 +1,26 @@
 //! One cursor: what is acknowledged, and how that becomes durable.
 //!
 //! A durable cursor writes to a ledger of its own, made when the first acknowledgement has to be stored. Each entry is a
-//! valid `PositionInfo` with the exact mark-delete position. A full snapshot has no [`CursorDelta`](crate::formats::CursorDelta); the entries after it
-//! carry what came since the entry before them. A snapshot too large for one entry is cut: its parts still name the
-//! snapshot before it, only the last part names the new one, so that a crash in between loses nothing.
+//! valid `PositionInfo` with the exact mark-delete position, and holds the whole state: the original reads only the last one. A
+//! state too large for that is cut, see [`CursorLedger::append_state`]: the parts of a snapshot still name the snapshot before it,
+//! only the last part names the new one, so that a crash in between loses nothing.
 //!
 //! A new cursor ledger becomes the truth in this order: created, whole snapshot durable, `ManagedCursorInfo` points to it
 //! (compare-and-set), then the acknowledgements it covers are confirmed and the old ledger is deleted.
 
 use bookkeeper_proto::{EntryId, LedgerId};
+use bytes::Bytes;
+use prost::Message;
 
 use crate::acks::{Acks, Changes, partial_info, range_info};
 use crate::appender::{Answer, Appender};
 use crate::config::ManagedLedgerConfig;
-use crate::cursor_ledger::{CursorLedger, InFlight, Progress};
+use crate::cursor_ledger::{Attached, CursorLedger, InFlight, Progress, State};
 use crate::effect::{Effect, Effects, Now};
 use crate::formats::{LongProperty, ManagedCursorInfo, StringProperty};
 use crate::line::Line;
 use crate::position::Position;
+use crate::unknown::MANAGED_CURSOR_INFO;
 
 /// What a consumer acknowledges.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +60,8 @@ pub struct CursorStats {
     pub mark_delete: Position,
     /// Where it is stored, and the last entry there that is durable; `None`: in its node, or not at all.
     pub ledger: Option<(LedgerId, EntryId)>,
+    /// When that ledger was begun, in Unix milliseconds; without one, when the managed ledger was opened.
+    pub switched_ms: u64,
     /// Ledger, first and last entry: acknowledged beyond the mark-delete position. At most as many as were asked for.
     pub ranges: Vec<(LedgerId, i64, i64)>,
     /// How many ranges there are.
@@ -70,7 +75,7 @@ pub struct CursorStats {
 pub(crate) enum CursorWork {
     CreateLedger,
     /// Compare-and-set of the cursor's node.
-    PutInfo(ManagedCursorInfo),
+    PutInfo(Bytes),
     DeleteLedger(LedgerId),
 }
 
@@ -86,8 +91,12 @@ pub(crate) struct Cursor {
 /// The durable side of a cursor.
 pub(crate) struct Store {
     pub info_version: i64,
-    properties: Vec<LongProperty>,
+    attached: Attached,
     cursor_properties: Vec<StringProperty>,
+    /// What another version wrote into the node, see [`unknown`](crate::unknown).
+    unknown: Vec<u8>,
+    /// Receipts wanted for other `cursor_properties`, which only the node holds.
+    renewals: Vec<u64>,
     /// The ledger that the node names.
     pub in_info: Option<LedgerId>,
     /// Open for appends; the node names it.
@@ -117,20 +126,26 @@ enum Next {
     /// already. `retry_at`: the last attempt failed.
     Installing {
         ledger: CursorLedger,
-        info: ManagedCursorInfo,
+        info: Bytes,
         retry_at: Option<u64>,
     },
     /// Something failed; try again then (monotonic milliseconds).
     RetryAt(u64),
     /// No ledger can be had: the whole state goes into the node. What is there earns the receipts; `retry_at` as above.
     InNode {
-        info: ManagedCursorInfo,
+        info: Bytes,
+        tokens: Vec<u64>,
+        retry_at: Option<u64>,
+    },
+    /// The node is to hold other properties, and says nothing else new; `retry_at` as above.
+    Renewing {
+        info: Bytes,
         tokens: Vec<u64>,
         retry_at: Option<u64>,
     },
     /// The whole state goes into the node; `retry_at` as above.
     Closing {
-        info: ManagedCursorInfo,
+        info: Bytes,
         retry_at: Option<u64>,
     },
     /// It is there.
@@ -155,19 +170,25 @@ impl Cursor {
         self.want_receipt(token, out);
     }
 
+    /// Acknowledges all entries between two positions.
+    pub(crate) fn ack_between(&mut self, after: Position, before: Position, line: &Line) {
+        self.acks.ack_between(after, before, line, &mut self.changes);
+    }
+
     /// The subscription's properties; none for a non-durable cursor.
     pub(crate) fn properties(&self) -> impl Iterator<Item = (String, String)> {
         let stored = self.store.iter().flat_map(|store| &store.cursor_properties);
         stored.map(|property| (property.name.clone(), property.value.clone()))
     }
 
-    pub(crate) fn stats(&self, max_ranges: usize) -> CursorStats {
+    pub(crate) fn stats(&self, max_ranges: usize, opened_ms: u64) -> CursorStats {
         let store = self.store.as_ref();
         let current = store.and_then(|store| store.current.as_ref());
-        let properties = store.iter().flat_map(|store| &store.properties);
+        let properties = store.iter().flat_map(|store| &store.attached.properties);
         CursorStats {
             mark_delete: self.acks.mark_delete(),
             ledger: current.map(|ledger| (ledger.appender.ledger(), ledger.appender.last_confirmed())),
+            switched_ms: current.map_or(opened_ms, |ledger| ledger.opened_unix_ms),
             ranges: self.acks.ranges().take(max_ranges).collect(),
             range_count: self.acks.count_ranges(usize::MAX),
             properties: properties.map(|property| (property.name.clone(), property.value)).collect(),
@@ -177,11 +198,27 @@ impl Cursor {
     /// Puts other numbers in the place of the original's `properties`.
     pub(crate) fn set_properties(&mut self, properties: Vec<LongProperty>, token: Option<u64>, out: &mut Effects) {
         if let Some(store) = &mut self.store {
-            store.properties = properties;
+            store.attached.properties = properties;
         }
         // Every entry holds them, so any will do.
         self.changes.mark_delete = true;
         self.want_receipt(token, out);
+    }
+
+    /// Puts others in the place of the subscription's properties.
+    pub(crate) fn set_subscription_properties(
+        &mut self,
+        properties: Vec<StringProperty>,
+        token: u64,
+        out: &mut Effects,
+    ) {
+        match &mut self.store {
+            Some(store) => {
+                store.cursor_properties = properties;
+                store.renewals.push(token);
+            }
+            None => out.push(Effect::AckDone { token, result: Ok(()) }),
+        }
     }
 
     /// Forgets all acknowledgements after `mark_delete`.
@@ -190,6 +227,9 @@ impl Cursor {
         self.changes = Changes { mark_delete: true, ..Changes::default() };
         if let Some(store) = &mut self.store {
             store.reset = Some(mark_delete);
+            // It may speak of acknowledgements that are taken back.
+            store.unknown.clear();
+            store.attached.unknown.clear();
         }
         self.want_receipt(token, out);
     }
@@ -218,8 +258,25 @@ impl Cursor {
         };
         let lazily_due = !self.changes.is_empty()
             && now.monotonic_ms.saturating_sub(store.last_write_ms) >= config.lazy_cursor_interval.as_millis() as u64;
-        let wanted = !self.waiting.is_empty() || lazily_due;
+        // A state that is in the node alone has to fit into it again; else a ledger takes it first.
+        let may_renew = store.in_info.is_some() || fits_into_node(&self.acks, config);
+        let wanted = !self.waiting.is_empty() || lazily_due || !store.renewals.is_empty() && !may_renew;
         store.next = match std::mem::replace(&mut store.next, Next::NotNeeded) {
+            Next::NotNeeded if !store.renewals.is_empty() && may_renew => {
+                let info = match store.in_info {
+                    Some(ledger) => {
+                        let info = store.info_of(self.acks.mark_delete(), now);
+                        store.value_of(&ManagedCursorInfo { cursors_ledger_id: ledger.0, ..info })
+                    }
+                    None => store.full_info(&self.acks, now),
+                };
+                work.push(CursorWork::PutInfo(info.clone()));
+                Next::Renewing { info, tokens: std::mem::take(&mut store.renewals), retry_at: None }
+            }
+            Next::Renewing { info, tokens, retry_at: Some(at) } if at <= now.monotonic_ms => {
+                work.push(CursorWork::PutInfo(info.clone()));
+                Next::Renewing { info, tokens, retry_at: None }
+            }
             Next::NotNeeded if store.current.is_none() && wanted => {
                 work.push(CursorWork::CreateLedger);
                 Next::Creating
@@ -234,7 +291,7 @@ impl Cursor {
             }
             Next::Created(mut ledger) if store.current.as_ref().is_none_or(|current| current.in_flight.is_none()) => {
                 let tokens = std::mem::take(&mut self.waiting);
-                ledger.append_snapshot(&self.acks, &store.properties, config, owner, tokens, out);
+                ledger.append_state(&store.state(&self.acks, &self.changes), config, owner, tokens, out);
                 self.changes.clear();
                 store.next_covers_reset = store.reset.take().is_some();
                 store.whole = false;
@@ -256,21 +313,13 @@ impl Cursor {
             other => other,
         };
         let free = matches!(store.next, Next::NotNeeded | Next::Creating | Next::RetryAt(_));
-        if let Some(ledger) = &mut store.current
-            && free
-            && wanted
-            && ledger.in_flight.is_none()
-        {
+        if let Some(mut ledger) = store.current.take_if(|ledger| free && wanted && ledger.in_flight.is_none()) {
             let tokens = std::mem::take(&mut self.waiting);
-            let changes = std::mem::take(&mut self.changes);
-            if let Some(mark_delete) = store.reset.take() {
-                ledger.append_reset(mark_delete, &store.properties, owner, out);
-                ledger.append_delta(&self.acks, &changes, &store.properties, owner, tokens, out);
-            } else if std::mem::take(&mut store.whole) || ledger.snapshot_is_due(config) || !self.acks.has_holes() {
-                ledger.append_snapshot(&self.acks, &store.properties, config, owner, tokens, out);
-            } else {
-                ledger.append_delta(&self.acks, &changes, &store.properties, owner, tokens, out);
-            }
+            ledger.append_state(&store.state(&self.acks, &self.changes), config, owner, tokens, out);
+            store.current = Some(ledger);
+            self.changes.clear();
+            store.reset = None;
+            store.whole = false;
             store.last_write_ms = now.monotonic_ms;
         }
     }
@@ -320,6 +369,7 @@ impl Cursor {
             Some(
                 Next::Installing { retry_at: None, .. }
                     | Next::InNode { retry_at: None, .. }
+                    | Next::Renewing { retry_at: None, .. }
                     | Next::Closing { retry_at: None, .. }
             )
         )
@@ -355,6 +405,7 @@ impl Cursor {
                         cursors_ledger_id: ledger.0,
                         ..store.info_of(self.acks.mark_delete(), now)
                     };
+                    let info = store.value_of(&info);
                     let Next::Snapshotting(mut next) = std::mem::replace(&mut store.next, Next::NotNeeded) else {
                         return;
                     };
@@ -410,6 +461,13 @@ impl Cursor {
                 work.extend(store.in_info.take().map(CursorWork::DeleteLedger));
                 confirm(tokens, out);
             }
+            (Next::Renewing { info, tokens, .. }, None) => {
+                store.next = Next::Renewing { info, tokens, retry_at: Some(now.monotonic_ms + RETRY_MS) };
+            }
+            (Next::Renewing { tokens, .. }, Some(version)) => {
+                store.info_version = version;
+                confirm(tokens, out);
+            }
             (Next::Closing { info, .. }, None) => {
                 store.next = Next::Closing { info, retry_at: Some(now.monotonic_ms + RETRY_MS) };
             }
@@ -463,16 +521,14 @@ impl Cursor {
                 work.push(CursorWork::PutInfo(info));
             } else if unwritten {
                 let tokens = std::mem::take(&mut self.waiting);
-                match &mut store.current {
-                    Some(current) => {
-                        let changes = std::mem::take(&mut self.changes);
+                store.whole = true;
+                match store.current.take() {
+                    Some(mut current) => {
+                        current.append_state(&store.state(&self.acks, &self.changes), config, owner, tokens, out);
+                        store.current = Some(current);
+                        self.changes.clear();
+                        store.reset = None;
                         store.whole = false;
-                        if let Some(mark_delete) = store.reset.take() {
-                            current.append_reset(mark_delete, &store.properties, owner, out);
-                            current.append_delta(&self.acks, &changes, &store.properties, owner, tokens, out);
-                        } else {
-                            current.append_snapshot(&self.acks, &store.properties, config, owner, tokens, out);
-                        }
                     }
                     // There is no place for it: what had no receipt is repeated to consumers.
                     None if store.lacks_ledger => {
@@ -498,7 +554,8 @@ impl Cursor {
     pub(crate) fn take_tokens(&mut self) -> Vec<u64> {
         let mut tokens = Vec::new();
         if let Some(store) = &mut self.store {
-            if let Next::InNode { tokens: held, .. } = &mut store.next {
+            tokens.append(&mut store.renewals);
+            if let Next::InNode { tokens: held, .. } | Next::Renewing { tokens: held, .. } = &mut store.next {
                 tokens.append(held);
             }
             let next = match &mut store.next {
@@ -536,12 +593,14 @@ fn confirm(tokens: Vec<u64>, out: &mut Effects) {
 }
 
 impl Store {
-    /// A cursor whose node says `info`.
-    pub(crate) fn new(info: &ManagedCursorInfo, info_version: i64) -> Store {
+    /// A cursor whose node says `info`, and what is unknown of it.
+    pub(crate) fn new(info: &ManagedCursorInfo, unknown: Vec<u8>, info_version: i64) -> Store {
         Store {
             info_version,
-            properties: info.properties.clone(),
+            attached: Attached { properties: info.properties.clone(), unknown: Vec::new() },
             cursor_properties: info.cursor_properties.clone(),
+            unknown,
+            renewals: Vec::new(),
             in_info: (info.cursors_ledger_id >= 0).then_some(LedgerId(info.cursors_ledger_id)),
             current: None,
             next: Next::NotNeeded,
@@ -553,9 +612,13 @@ impl Store {
         }
     }
 
+    fn state<'a>(&'a self, acks: &'a Acks, changes: &'a Changes) -> State<'a> {
+        State { acks, attached: &self.attached, changes, reset: self.reset, whole: self.whole }
+    }
+
     /// Takes over what the last entry of the cursor ledger says.
-    pub(crate) fn set_properties(&mut self, properties: Vec<LongProperty>) {
-        self.properties = properties;
+    pub(crate) fn set_attached(&mut self, attached: Attached) {
+        self.attached = attached;
     }
 
     fn is_writing(&self) -> bool {
@@ -568,20 +631,25 @@ impl Store {
             cursors_ledger_id: -1,
             mark_delete_ledger_id: Some(mark_delete.ledger.0),
             mark_delete_entry_id: Some(mark_delete.entry.0),
-            properties: self.properties.clone(),
+            properties: self.attached.properties.clone(),
             last_active: Some(now.unix_ms as i64),
             cursor_properties: self.cursor_properties.clone(),
             ..ManagedCursorInfo::default()
         }
     }
 
-    fn full_info(&self, acks: &Acks, now: Now) -> ManagedCursorInfo {
-        ManagedCursorInfo {
+    /// As the node holds it.
+    fn value_of(&self, info: &ManagedCursorInfo) -> Bytes {
+        MANAGED_CURSOR_INFO.with_unknown(info.encode_to_vec(), &self.unknown).into()
+    }
+
+    fn full_info(&self, acks: &Acks, now: Now) -> Bytes {
+        self.value_of(&ManagedCursorInfo {
             individual_deleted_messages: acks.ranges().map(range_info).collect(),
             batched_entry_deletion_index_info: acks.partial().map(partial_info).collect(),
             version: Some(self.info_version + 1),
             ..self.info_of(acks.mark_delete(), now)
-        }
+        })
     }
 }
 

@@ -1,23 +1,24 @@
 //! The ledger of one cursor: snapshots and deltas, written and put together again.
 
-use std::collections::VecDeque;
-
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
-use prost::Message;
+use prost::{DecodeError, Message};
 
-use crate::acks::{Acks, Changes, Stored, partial_info, range_info};
+use crate::acks::{Acks, Changes, Stored, partial_info};
 use crate::appender::{Answer, Appender};
 use crate::config::ManagedLedgerConfig;
 use crate::effect::{Effects, Now};
 use crate::formats::{CursorDelta, LongProperty, ManagedCursorInfo, PositionInfo};
 use crate::line::Line;
+use crate::portions::Portion;
 use crate::position::Position;
+use crate::unknown::POSITION_INFO;
 
 /// A cursor ledger that we write.
 pub(crate) struct CursorLedger {
     pub appender: Box<Appender>,
     opened_ms: u64,
+    pub(crate) opened_unix_ms: u64,
     entries: u64,
     /// Of those, the entries of its first snapshot.
     opening: u64,
@@ -26,6 +27,14 @@ pub(crate) struct CursorLedger {
     snapshot_bytes: usize,
     delta_bytes: usize,
     pub in_flight: Option<InFlight>,
+}
+
+/// What every entry holds beside the position.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Attached {
+    pub properties: Vec<LongProperty>,
+    /// What another version wrote into the last entry, see [`unknown`](crate::unknown).
+    pub unknown: Vec<u8>,
 }
 
 /// The append in flight; there is one at a time.
@@ -46,6 +55,7 @@ impl CursorLedger {
         CursorLedger {
             appender,
             opened_ms: now.monotonic_ms,
+            opened_unix_ms: now.unix_ms,
             entries: 0,
             opening: 0,
             snapshot: 0,
@@ -63,78 +73,72 @@ impl CursorLedger {
             || age_ms >= config.cursor_rollover_time.as_millis() as u64 && since > 0
     }
 
-    pub(crate) fn snapshot_is_due(&self, config: &ManagedLedgerConfig) -> bool {
-        let since = self.entries.saturating_sub(self.snapshot as u64);
-        self.entries == 0
-            || since >= config.cursor_snapshot_entries && self.delta_bytes >= self.snapshot_bytes
-            || since >= config.cursor_snapshot_entries.saturating_mul(10)
-    }
-
-    pub(crate) fn append_snapshot(
+    /// Appends the state. As long as it fits into one entry it is whole there, because the original knows no entry but the last.
+    /// What is larger goes on in deltas from snapshots of several entries, and the original finds as much of it, from the oldest
+    /// on, as it would have stored itself.
+    pub(crate) fn append_state(
         &mut self,
-        acks: &Acks,
-        properties: &[LongProperty],
+        state: &State<'_>,
         config: &ManagedLedgerConfig,
         owner: u64,
         tokens: Vec<u64>,
         out: &mut Effects,
     ) {
-        let first = self.entries as i64;
-        let parts = snapshot_parts(acks, properties, self.snapshot, first, config.max_ranges_per_cursor_entry);
-        self.snapshot_bytes = 0;
-        for part in parts {
-            self.snapshot_bytes += self.append(&part, owner, out);
+        let (State { acks, attached, .. }, is_first) = (state, self.entries == 0);
+        let mut parts = parts(acks, &attached.properties, config.max_ranges_per_cursor_entry);
+        let (oldest, is_all) = parts.next().expect("there is at least one");
+        if is_all {
+            self.snapshot = self.entries as i64;
+            self.snapshot_bytes = self.append(&oldest, attached, owner, out);
+            self.delta_bytes = 0;
+        } else if self.must_be_whole(state) {
+            self.append_parts(oldest, parts.map(|(part, _)| part), attached, owner, out);
+        } else {
+            if let Some(mark_delete) = state.reset {
+                // Where a reset went, and nothing else: what was acknowledged before must not mix with what came after.
+                self.snapshot = self.entries as i64;
+                self.snapshot_bytes = self.append(&at(mark_delete, &attached.properties), attached, owner, out);
+                self.delta_bytes = 0;
+            }
+            let delta = Some(state.changes.since(self.snapshot, acks));
+            self.delta_bytes += self.append(&PositionInfo { delta, ..oldest }, attached, owner, out);
         }
-        if first == 0 {
+        if is_first {
             self.opening = self.entries;
         }
+        self.in_flight = Some(InFlight { last: EntryId(self.entries as i64 - 1), tokens });
+    }
+
+    /// Whoever replays the ledger reads no more than a few times what is in it.
+    fn must_be_whole(&self, state: &State<'_>) -> bool {
+        let is_due = state.whole || self.delta_bytes >= DELTAS * self.snapshot_bytes;
+        self.entries == 0 || state.reset.is_none() && is_due
+    }
+
+    /// A snapshot of several entries. All but the last refer to the snapshot before, so that nothing is lost when the rest is. The
+    /// last one has the oldest.
+    fn append_parts(
+        &mut self,
+        oldest: PositionInfo,
+        rest: impl Iterator<Item = PositionInfo>,
+        attached: &Attached,
+        owner: u64,
+        out: &mut Effects,
+    ) {
+        let first = self.entries as i64;
+        let refers = |part: PositionInfo, snapshot| PositionInfo {
+            delta: Some(CursorDelta { snapshot, ..CursorDelta::default() }),
+            ..part
+        };
+        let before = rest.map(|part| refers(part, self.snapshot));
+        let parts: Vec<PositionInfo> = before.chain([refers(oldest, first)]).collect();
+        self.snapshot_bytes = parts.iter().map(|part| self.append(part, attached, owner, out)).sum();
         self.snapshot = first;
         self.delta_bytes = 0;
-        self.in_flight = Some(InFlight { last: EntryId(self.entries as i64 - 1), tokens });
     }
 
-    /// A snapshot that says where a reset went. An [`CursorLedger::append_delta`] with what came after it has to follow.
-    pub(crate) fn append_reset(
-        &mut self,
-        mark_delete: Position,
-        properties: &[LongProperty],
-        owner: u64,
-        out: &mut Effects,
-    ) {
-        self.snapshot = self.entries as i64;
-        let info = PositionInfo { properties: properties.to_vec(), ..at(mark_delete) };
-        self.snapshot_bytes = self.append(&info, owner, out);
-        self.delta_bytes = 0;
-    }
-
-    pub(crate) fn append_delta(
-        &mut self,
-        acks: &Acks,
-        changes: &Changes,
-        properties: &[LongProperty],
-        owner: u64,
-        tokens: Vec<u64>,
-        out: &mut Effects,
-    ) {
-        let mark_delete = acks.mark_delete();
-        let ranges = changes
-            .acked
-            .iter()
-            .flat_map(|(&ledger, set)| set.ranges().map(move |(first, last)| (ledger, first, last)));
-        let acked = ranges.filter(|&(ledger, _, last)| Position::new(ledger.0, last) > mark_delete);
-        let partial = changes.partial.iter().filter_map(|&at| Some(partial_info((at, acks.remaining(at)?))));
-        let delta = CursorDelta {
-            snapshot: self.snapshot,
-            acked: acked.flat_map(|(ledger, first, last)| [ledger.0, first, last]).collect(),
-            partial: partial.collect(),
-        };
-        let info = PositionInfo { delta: Some(delta), properties: properties.to_vec(), ..at(mark_delete) };
-        self.delta_bytes += self.append(&info, owner, out);
-        self.in_flight = Some(InFlight { last: EntryId(self.entries as i64 - 1), tokens });
-    }
-
-    fn append(&mut self, info: &PositionInfo, owner: u64, out: &mut Effects) -> usize {
-        let bytes = Bytes::from(info.encode_to_vec());
+    fn append(&mut self, info: &PositionInfo, attached: &Attached, owner: u64, out: &mut Effects) -> usize {
+        let bytes = Bytes::from(POSITION_INFO.with_unknown(info.encode_to_vec(), &attached.unknown));
         let (len, crc) = (bytes.len(), crc32c::crc32c(&bytes));
         self.appender.append(&[], bytes, crc, owner, out);
         self.entries += 1;
@@ -153,58 +157,73 @@ impl CursorLedger {
     }
 }
 
-fn at(mark_delete: Position) -> PositionInfo {
-    PositionInfo { ledger_id: mark_delete.ledger.0, entry_id: mark_delete.entry.0, ..PositionInfo::default() }
+/// What a cursor ledger is to say next.
+pub(crate) struct State<'a> {
+    pub acks: &'a Acks,
+    pub attached: &'a Attached,
+    /// Since the entry before.
+    pub changes: &'a Changes,
+    /// The changes began with a reset to there.
+    pub reset: Option<Position>,
+    /// The changes do not say it all.
+    pub whole: bool,
 }
 
-/// A whole snapshot as entries from entry `first` on. One that fits into one entry is plain; of several, all but the last
-/// refer to the snapshot before (`previous`).
-fn snapshot_parts(
-    acks: &Acks,
-    properties: &[LongProperty],
-    previous: i64,
-    first: i64,
-    max_ranges: usize,
-) -> Vec<PositionInfo> {
-    let mut parts = VecDeque::new();
-    let mut part = PositionInfo { properties: properties.to_vec(), ..at(acks.mark_delete()) };
-    let mut room = max_ranges.max(1);
-    let mut next = |part: &mut PositionInfo, room: &mut usize| {
-        if *room == 0 {
-            let fresh = PositionInfo { properties: properties.to_vec(), ..at(acks.mark_delete()) };
-            parts.push_back(std::mem::replace(part, fresh));
-            *room = max_ranges.max(1);
-        }
-        *room -= 1;
-    };
-    for range in acks.ranges() {
-        next(&mut part, &mut room);
-        part.individual_deleted_messages.push(range_info(range));
-    }
-    for bits in acks.partial() {
-        next(&mut part, &mut room);
-        part.batched_entry_deletion_index_info.push(partial_info(bits));
-    }
-    parts.push_back(part);
-    let count = parts.len();
-    if count > 1 {
-        for (index, part) in parts.iter_mut().enumerate() {
-            let snapshot = if index + 1 == count { first } else { previous };
-            part.delta = Some(CursorDelta { snapshot, ..CursorDelta::default() });
+/// A new snapshot is due when so many times its bytes have been written since.
+const DELTAS: usize = 8;
+
+impl Changes {
+    fn since(&self, snapshot: i64, acks: &Acks) -> CursorDelta {
+        let ranges =
+            self.acked.iter().flat_map(|(&ledger, set)| set.ranges().map(move |(first, last)| (ledger, first, last)));
+        let acked = ranges.filter(|&(ledger, _, last)| Position::new(ledger.0, last) > acks.mark_delete());
+        let partial = self.partial.iter().filter_map(|&at| Some(partial_info((at, acks.remaining(at)?))));
+        CursorDelta {
+            snapshot,
+            acked: acked.flat_map(|(ledger, first, last)| [ledger.0, first, last]).collect(),
+            partial: partial.collect(),
         }
     }
-    parts.into()
+}
+
+fn at(mark_delete: Position, properties: &[LongProperty]) -> PositionInfo {
+    PositionInfo {
+        ledger_id: mark_delete.ledger.0,
+        entry_id: mark_delete.entry.0,
+        properties: properties.to_vec(),
+        ..PositionInfo::default()
+    }
+}
+
+/// What is acknowledged beyond the mark-delete position, oldest first, as entries with so many ranges and batches each; and whether it
+/// is the last one.
+fn parts(acks: &Acks, properties: &[LongProperty], max_ranges: usize) -> impl Iterator<Item = (PositionInfo, bool)> {
+    let (mut portions, mut partial) = (acks.portions(max_ranges), acks.partial().map(partial_info).peekable());
+    let mut is_last = false;
+    std::iter::from_fn(move || {
+        if is_last {
+            return None;
+        }
+        let mut part = at(acks.mark_delete(), properties);
+        part.batched_entry_deletion_index_info = partial.by_ref().take(max_ranges.max(1)).collect();
+        let (portion, no_more) = portions.next().unwrap_or_else(|| (Portion::default(), true));
+        portion.write_into(&mut part);
+        is_last = no_more && partial.peek().is_none();
+        Some((part, is_last))
+    })
 }
 
 /// Puts a cursor together from the entries of its ledger, last one first.
 pub(crate) struct Replay {
     entries: Vec<(i64, PositionInfo)>,
+    /// Of the last one.
+    unknown: Vec<u8>,
 }
 
 impl Replay {
     /// The last entry of the ledger.
-    pub(crate) fn new(entry: i64, last: PositionInfo) -> Replay {
-        Replay { entries: vec![(entry, last)] }
+    pub(crate) fn new(entry: i64, last: &[u8]) -> Result<Replay, DecodeError> {
+        Ok(Replay { entries: vec![(entry, PositionInfo::decode(last)?)], unknown: POSITION_INFO.unknown(last) })
     }
 
     /// The first entry needed.
@@ -218,8 +237,8 @@ impl Replay {
         self.entries.push((entry, info));
     }
 
-    /// The state, and the properties of the last entry.
-    pub(crate) fn finish(self, line: &Line) -> (Acks, Vec<LongProperty>) {
+    /// The state, and what was attached to the last entry.
+    pub(crate) fn finish(self, line: &Line) -> (Acks, Attached) {
         let last = &self.entries[0].1;
         let mut acks = Acks::new(Position::new(last.ledger_id, last.entry_id));
         for (_, info) in &self.entries {
@@ -237,7 +256,7 @@ impl Replay {
             }
         }
         acks.settle(line);
-        (acks, last.properties.clone())
+        (acks, Attached { properties: last.properties.clone(), unknown: self.unknown })
     }
 }
 

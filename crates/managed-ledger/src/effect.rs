@@ -19,6 +19,8 @@ pub struct Now {
     pub unix_ms: u64,
     /// Milliseconds of a monotonic clock with any origin. Measures intervals.
     pub monotonic_ms: u64,
+    /// The same clock, finer: for what is shown, not for decisions.
+    pub monotonic_us: u64,
 }
 
 /// An entry to append.

@@ -32,6 +32,17 @@ impl Span {
         }
     }
 
+    /// Without the entries before `start`.
+    pub(crate) fn beginning_at(&self, start: Position) -> Span {
+        let mut rest = Span::default();
+        for (index, part) in self.parts.iter().enumerate().filter(|(_, part)| part.ledger >= start.ledger) {
+            let count = self.parts.get(index + 1).map_or(self.len, |next| next.number) - part.number;
+            let first = if part.ledger == start.ledger { part.first.max(start.entry.0) } else { part.first };
+            rest.push(part.ledger, first, part.first + count as i64);
+        }
+        rest
+    }
+
     /// Where entry `number` lies.
     fn at(&self, number: u64) -> Position {
         let after = self.parts.partition_point(|part| part.number <= number);
@@ -83,7 +94,7 @@ pub(crate) async fn last_published_before(
                 Err(error) if effect::lost(&error) == Some(Lost::Entry) => {}
                 Err(error) => return Err((at, error)),
                 Ok(entries) => {
-                    let published = entries.first().and_then(crate::Entry::publish_time_ms);
+                    let published = entries.first().and_then(|entry| entry.facts.publish_time_ms);
                     return Ok(published.is_some_and(|published| published < time_ms));
                 }
             }
@@ -134,7 +145,7 @@ pub(crate) async fn scan(
             scanned.first.get_or_insert(at);
             scanned.last = Some(last.position);
             scanned.entries += entries.len() as u64;
-            scanned.messages += entries.iter().map(|entry| u64::from(entry.messages())).sum::<u64>();
+            scanned.messages += entries.iter().map(|entry| u64::from(entry.facts.messages)).sum::<u64>();
             next = last.position.entry.0 + 1;
         }
     }

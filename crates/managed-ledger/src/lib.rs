@@ -17,6 +17,7 @@
 //! tells single ones; `tests/world` is the bookie, store and shell they run in.
 
 pub mod formats;
+pub mod unknown;
 
 mod acked;
 mod acks;
@@ -31,19 +32,20 @@ mod find;
 mod limits;
 mod line;
 mod managed_ledger;
+mod portions;
 mod position;
 mod repeated;
 mod task;
 
 pub use cache::CacheBudget;
-pub use config::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime};
+pub use config::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime, quorums_of_policy};
 pub use cursor::{Ack, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
 pub use find::Scanned;
 pub use managed_ledger::{
-    LedgerStats, ManagedLedger, OpenError, OpenOptions, Read, ReadLimit, Stats, StoredCursor, StoredManagedLedger,
-    WriteState,
+    Kept, LedgerStats, ManagedLedger, OpenError, OpenOptions, Read, ReadCounts, ReadLimit, Stats, StoredCursor,
+    StoredManagedLedger, WriteState,
 };
 pub use position::Position;
 pub use task::{Context, Task, TaskResult};

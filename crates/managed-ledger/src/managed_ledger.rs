@@ -15,7 +15,7 @@ use pulsar_proto::entry_metadata::EntryPrefix;
 use crate::appender::{Answer, Appender};
 use crate::cache::{CacheBudget, EntryCache};
 use crate::config::ManagedLedgerConfig;
-use crate::effect::{AddError, CursorId, Effect, Effects, Event, NewEntry, Now};
+use crate::effect::{AddError, CursorError, CursorId, Effect, Effects, Event, NewEntry, Now};
 use crate::formats::KeyValue;
 use crate::limits::rollover_is_due;
 use crate::line::Line;
@@ -30,8 +30,9 @@ mod opening;
 mod reading;
 mod searching;
 
+pub use info::Kept;
 pub use opening::{OpenError, OpenOptions, StoredCursor, StoredManagedLedger};
-pub use reading::{Read, ReadLimit};
+pub use reading::{Read, ReadCounts, ReadLimit};
 
 use closing::Closing;
 use cursors::Slot;
@@ -50,14 +51,19 @@ pub struct ManagedLedger {
     line: Line,
     properties: Vec<KeyValue>,
     terminated: Option<Position>,
+    /// What another version wrote into the node, see [`unknown`](crate::unknown).
+    unknown: Vec<u8>,
     info_version: i64,
     /// The compare-and-set of `ManagedLedgerInfo` that runs now, or is to be repeated. Never two at once.
     info_put: Option<InfoPut>,
+    /// They wait until it is free.
+    ordered_trims: Vec<(Kept, u64)>,
 
     writing: Writing,
     created_ms: u64,
     /// Unix milliseconds.
     ledger_created_ms: u64,
+    opened_unix_ms: u64,
     /// Sent to the open ledger, not confirmed yet, in order.
     adding: VecDeque<Adding>,
     /// Waiting for the next ledger, in order.
@@ -71,6 +77,7 @@ pub struct ManagedLedger {
     last_cursor: u64,
 
     cache: EntryCache,
+    counts: ReadCounts,
     reads: Vec<PendingRead>,
     readers: BTreeMap<u64, Position>,
     /// By token.
@@ -210,6 +217,12 @@ impl ManagedLedger {
         self.line.nth(n)
     }
 
+    /// How many confirmed entries lie behind `position`.
+    #[must_use]
+    pub fn entries_behind(&self, position: Position) -> u64 {
+        self.line.count(position, self.last_confirmed())
+    }
+
     /// The last position before `position`.
     #[must_use]
     pub fn preceding(&self, position: Position) -> Position {
@@ -297,7 +310,7 @@ impl ManagedLedger {
         let first_index = self.sent_index;
         self.sent_index += u64::from(entry.messages);
         let prefix = EntryPrefix::new(now.unix_ms, self.sent_index - 1);
-        let prefix = prefix.as_bytes();
+        let prefix = if self.config.adds_entry_metadata { prefix.as_bytes() } else { &[] };
         let bytes = prefix.len() + entry.payload.len();
         let id = appender.append(prefix, entry.payload, entry.payload_crc, self.owner, out);
         self.adding.push_back(Adding { token: entry.token, entry: id, first_index, messages: entry.messages, bytes });
@@ -440,6 +453,9 @@ impl ManagedLedger {
     /// Starts whatever can be started now. Idempotent.
     fn drive(&mut self, now: Now, out: &mut Effects) {
         self.drive_info(now, out);
+        if !self.ordered_trims.is_empty() {
+            self.trim(now, out);
+        }
         self.drive_writing(now, out);
         self.drive_cursors(now, out);
         self.drive_terminating(now, out);
@@ -470,7 +486,7 @@ impl ManagedLedger {
             }
             Writing::Refusing { ask_at, .. } if ask_at.is_some_and(|at| at <= now.monotonic_ms) => {
                 *ask_at = None;
-                run(out, Purpose::Resume, Work::CheckWritable);
+                run(out, Purpose::Resume, Work::CheckWritable { quorums: self.config.quorums });
             }
             Writing::Recovering { ledger, confirmed, step, .. } => match std::mem::replace(step, Recovery::Finding) {
                 Recovery::RetryAt(at) if at <= now.monotonic_ms => {
@@ -492,7 +508,11 @@ impl ManagedLedger {
 
     fn data_ledger(&self) -> Work {
         // Made also on bookies that refuse entries: what is consumed can be trimmed only behind a sealed ledger.
-        Work::CreateLedger { custom: opening::custom_metadata(&self.name, None), only_if_writable: false }
+        Work::CreateLedger {
+            quorums: self.config.quorums,
+            custom: opening::custom_metadata(&self.config, &self.name, None),
+            only_if_writable: false,
+        }
     }
 
     fn finished(&mut self, now: Now, result: TaskResult, out: &mut Effects) {
@@ -586,7 +606,7 @@ impl ManagedLedger {
         let cause = cause.clone();
         self.line.insert(appender.ledger(), crate::line::Part::default());
         self.writing = Writing::Refusing { appender, cause, ask_at: None };
-        run(out, Purpose::Resume, Work::CheckWritable);
+        run(out, Purpose::Resume, Work::CheckWritable { quorums: self.config.quorums });
     }
 
     /// The bookies were asked whether they take entries.
@@ -619,7 +639,7 @@ impl ManagedLedger {
         }
         self.fail_queued(&AddError::Fenced { reason: reason.clone() }, out);
         self.writing = Writing::Fenced { reason: reason.clone() };
-        self.info_put = None;
+        self.give_up_info(&CursorError::Fenced { reason: reason.clone() }, out);
         self.fail_cursors(&reason, out);
         self.fail_closing(&reason, out);
         out.push(Effect::Fenced { reason });

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{DigestType, EntryId, EntryView, LedgerId, LedgerState};
 use bytes::Bytes;
-use ledger::{LacNews, LedgerError, Ledgers, Succession, Vacancies};
+use ledger::{LacNews, LedgerError, Ledgers, Quorums, Succession, Vacancies};
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 
 use crate::appender::Appender;
@@ -73,6 +73,8 @@ pub(crate) enum Purpose {
 #[derive(Debug)]
 pub(crate) enum Work {
     CreateLedger {
+        /// See [`ManagedLedgerConfig::quorums`].
+        quorums: Option<Quorums>,
         custom: Vec<(String, Bytes)>,
         /// On bookies that refuse entries it would be made in vain.
         only_if_writable: bool,
@@ -80,7 +82,9 @@ pub(crate) enum Work {
     ReplaceBookies(Vacancies),
     TellLac(LacNews),
     /// Asks whether a ledger could take entries now.
-    CheckWritable,
+    CheckWritable {
+        quorums: Option<Quorums>,
+    },
     /// Ends a ledger: at what its writer confirmed, or, if somebody else fenced it, where recovery finds the end.
     Recover {
         ledger: LedgerId,
@@ -160,10 +164,10 @@ impl Task {
     /// Does the work; never fails, its errors are for the managed ledger. A plain future: no runtime is needed.
     pub async fn run(self, context: &Context) -> TaskResult {
         let outcome = match self.work {
-            Work::CreateLedger { custom, only_if_writable } => {
-                let refused = if only_if_writable { context.ledgers.check_writable().err() } else { None };
+            Work::CreateLedger { quorums, custom, only_if_writable } => {
+                let refused = if only_if_writable { check_writable(context, quorums).err() } else { None };
                 Outcome::Created(match refused {
-                    None => create_ledger(context, custom).await,
+                    None => create_ledger(context, quorums, custom).await,
                     Some(error) => Err(error),
                 })
             }
@@ -172,7 +176,7 @@ impl Task {
                 news.tell().await;
                 Outcome::CleanedUp
             }
-            Work::CheckWritable => Outcome::Writable(context.ledgers.check_writable()),
+            Work::CheckWritable { quorums } => Outcome::Writable(check_writable(context, quorums)),
             Work::Recover { ledger, confirmed } => Outcome::Recovered(recover(context, ledger, confirmed).await),
             Work::Close { ledger, last, length } => Outcome::Closed(context.ledgers.close(ledger, last, length).await),
             Work::Put { close, path, value, expected } => {
@@ -197,11 +201,17 @@ impl Task {
     }
 }
 
+fn check_writable(context: &Context, quorums: Option<Quorums>) -> Result<(), LedgerError> {
+    context.ledgers.check_writable(quorums.unwrap_or(context.ledgers.quorums()))
+}
+
 pub(crate) async fn create_ledger(
     context: &Context,
+    quorums: Option<Quorums>,
     custom: Vec<(String, Bytes)>,
 ) -> Result<Box<Appender>, LedgerError> {
-    Ok(Box::new(Appender::new(context.ledgers.create(custom).await?, context.digest)))
+    let quorums = quorums.unwrap_or(context.ledgers.quorums());
+    Ok(Box::new(Appender::new(context.ledgers.create_on(quorums, custom).await?, context.digest)))
 }
 
 /// Ends a ledger, and reads the index off its last entry.
@@ -269,8 +279,7 @@ pub(crate) async fn read(
     max_bytes: usize,
 ) -> Result<Vec<Entry>, LedgerError> {
     let entries = context.ledgers.read(ledger, first, last, max_bytes).await?;
-    let entry =
-        |view: EntryView| Entry { position: Position { ledger, entry: view.header.entry }, data: view.payload() };
+    let entry = |view: EntryView| Entry::new(Position { ledger, entry: view.header.entry }, view.payload());
     Ok(entries.into_iter().map(entry).collect())
 }
 

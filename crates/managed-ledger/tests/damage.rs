@@ -91,8 +91,8 @@ fn damage_in_a_cursors_ledger_repeats_messages_and_skips_none() {
         (&[][..], [true, false, true, true, true]),
         (&[3], [true, false, true, true, false]),
         (&[2, 3], [true, false, true, false, false]),
-        // What it acknowledged alone is repeated.
-        (&[2], [true, false, true, false, true]),
+        // The last one says it all.
+        (&[0, 1, 2], [true, false, true, true, true]),
         (&[0, 1, 2, 3], [true, false, false, false, false]),
     ] {
         let (mut world, mut ml, mut shell, id) = five(config(false));

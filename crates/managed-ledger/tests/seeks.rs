@@ -26,7 +26,6 @@ fn config() -> ManagedLedgerConfig {
         min_rollover_time: Duration::ZERO,
         max_entries_per_cursor_ledger: 10,
         max_ranges_in_metadata: 3,
-        cursor_snapshot_entries: 4,
         max_ranges_per_cursor_entry: 2,
         ..ManagedLedgerConfig::default()
     }

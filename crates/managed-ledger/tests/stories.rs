@@ -4,13 +4,15 @@
 
 mod world;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
+use ledger::Quorums;
 use managed_ledger::formats::{ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use managed_ledger::{
-    Ack, AddError, CursorError, CursorId, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig,
-    NewCursor, OpenError, OpenOptions, Position, Read, ReadLimit, Scanned,
+    Ack, AddError, CursorError, CursorId, Effect, Effects, InitialPosition, Kept, ManagedLedger, ManagedLedgerConfig,
+    NewCursor, OpenError, OpenOptions, Position, Read, ReadLimit, Retention, Scanned,
 };
 use metadata::MetadataStore;
 use prost::Message;
@@ -298,7 +300,7 @@ fn the_index_survives_trimming_everything() {
 
 #[test]
 fn the_cursor_is_stored_where_the_original_looks_for_it() {
-    let mut world = World::new(1, ManagedLedgerConfig { cursor_snapshot_entries: 100, ..small() });
+    let mut world = World::new(1, small());
     let (mut ml, mut shell) = (world.open(), Shell::default());
     let id = cursor(&mut world, &mut ml, &mut shell, "a/b c", true);
     assert_eq!(cursor_info(&world, "a%2Fb+c").cursors_ledger_id, -1);
@@ -314,9 +316,11 @@ fn the_cursor_is_stored_where_the_original_looks_for_it() {
     let entries = block_on(world.context.ledgers.read(ledger, 0.into_id(), 2.into_id(), 9999)).unwrap();
     let entries: Vec<_> = entries.iter().map(|view| PositionInfo::decode(view.payload()).unwrap()).collect();
     assert_eq!(entries.iter().map(|entry| (entry.ledger_id, entry.entry_id)).collect::<Vec<_>>(), [(0, 0); 3]);
-    assert!(entries[0].delta.is_none() && entries.iter().all(|entry| entry.properties.len() == 1));
-    assert_eq!(entries[1].delta.as_ref().unwrap().acked, [0, 2, 2]);
-    assert_eq!(entries[2].delta.as_ref().unwrap().acked, [0, 3, 3]);
+    assert!(entries.iter().all(|entry| entry.delta.is_none() && entry.properties.len() == 1));
+    // Each is whole: entry 2, then 2 and 3.
+    let sets =
+        entries.iter().map(|entry| entry.individual_deleted_message_ranges.iter().map(|set| set.values[0]).collect());
+    assert_eq!(sets.collect::<Vec<Vec<i64>>>(), [vec![], vec![0b100], vec![0b1100]]);
 
     // A clean close puts it all into the node, as the original would read it.
     let mut out = Effects::new();
@@ -554,7 +558,7 @@ fn contents_are_counted_by_reading() {
         [(100, 5, 7, false), (5, 5, 7, false), (3, 3, 5, true), (0, 0, 9, true)]
     {
         let mut out = Effects::new();
-        ml.scan(id, max_entries, 3, &mut out);
+        ml.scan(id, Position::EARLIEST, max_entries, 3, &mut out);
         shell.take(&mut out);
         shell.settle(&mut world, &mut ml);
         let Some(Effect::Scanned { token: 3, result: Ok(scanned) }) = shell.seen.pop() else { panic!("no answer") };
@@ -633,6 +637,30 @@ fn readers_elsewhere_hear_of_the_last_entry_when_no_other_follows() {
 }
 
 #[test]
+fn the_properties_of_a_subscription_can_be_replaced() {
+    let mut world = World::new(1, small());
+    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let mut id = cursor(&mut world, &mut ml, &mut shell, "s", true);
+    add(&world, &mut ml, &mut shell, 0..3);
+    settle(&mut world, &mut ml, &mut shell);
+    // First while its state lies in its node alone, then when it has a ledger.
+    for (entry, name) in [(0, "a"), (1, "b")] {
+        let properties: std::collections::BTreeMap<_, _> = [(name.to_owned(), "x".to_owned())].into();
+        let mut out = Effects::new();
+        ml.set_subscription_properties(world.now, id, &properties, 10, &mut out);
+        shell.take(&mut out);
+        assert_eq!(settle(&mut world, &mut ml, &mut shell), ["ack 10"]);
+        ack(&world, &mut ml, &mut shell, id, Position::new(0, entry), Some(11));
+        assert_eq!(settle(&mut world, &mut ml, &mut shell), ["ack 11"]);
+        // A crash.
+        (ml, shell) = (world.open(), Shell::default());
+        id = ml.cursor_named("s").unwrap();
+        let stored = (ml.cursor_stats(id, 0).unwrap().mark_delete, ml.cursor_properties(id));
+        assert_eq!(stored, (Position::new(0, entry), properties));
+    }
+}
+
+#[test]
 fn numbers_kept_with_a_cursor_are_durable_before_what_is_acknowledged_after_them() {
     let mut world = World::new(1, small());
     let (mut ml, mut shell) = (world.open(), Shell::default());
@@ -661,4 +689,135 @@ fn numbers_kept_with_a_cursor_are_durable_before_what_is_acknowledged_after_them
     shell.take(&mut out);
     assert_eq!(settle(&mut world, &mut ml, &mut shell), ["closed"]);
     assert_eq!(stored(&world), (Position::new(0, 0), vec![("p".to_owned(), 8)]));
+}
+
+#[test]
+fn new_ledgers_lie_on_as_many_bookies_as_the_policy_says() {
+    let quorums = |ensemble, write, ack| Quorums::new(ensemble, write, ack);
+    let config = |quorums| Arc::new(ManagedLedgerConfig { quorums, ..small() });
+    let mut world = World::with_bookies(4, 1, small());
+    let made = |world: &World, ledger: i64| {
+        let metadata = block_on(world.context.ledgers.metadata(LedgerId(ledger))).unwrap().unwrap();
+        (metadata.ensemble_size, metadata.write_quorum, metadata.ack_quorum)
+    };
+    let (mut ml, mut shell) = (world.open(), Shell::default());
+    ml.set_config(config(quorums(4, 3, 2)));
+    let id = cursor(&mut world, &mut ml, &mut shell, "s", true);
+    add(&world, &mut ml, &mut shell, 0..6);
+    settle(&mut world, &mut ml, &mut shell);
+    ack(&world, &mut ml, &mut shell, id, Position::new(0, 0), Some(10));
+    assert_eq!(settle(&mut world, &mut ml, &mut shell), ["ack 10"]);
+    let ledgers = ledger_ids(&world);
+    assert_eq!((made(&world, ledgers[0]), made(&world, ledgers[1])), ((1, 1, 1), (4, 3, 2)));
+    assert_eq!(made(&world, cursor_info(&world, "s").cursors_ledger_id), (4, 3, 2));
+
+    // A cluster that is too small says so.
+    let options =
+        |config| OpenOptions { owner: 7, create_if_missing: true, config, properties: vec![], now: world.now };
+    let error =
+        block_on(ManagedLedger::open(&world.context, NAME, options(Some(config(quorums(5, 2, 2)))))).err().unwrap();
+    assert!(ledger::Chain(&error).to_string().contains("5 bookies are needed, and only 4 take entries"), "{error}");
+}
+
+#[test]
+fn a_reader_may_be_held_up_before_the_end() {
+    let mut world = World::new(1, small());
+    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let _hold = cursor(&mut world, &mut ml, &mut shell, "s", true);
+    for tokens in [0..5, 5..8] {
+        add(&world, &mut ml, &mut shell, tokens);
+        settle(&mut world, &mut ml, &mut shell);
+    }
+    let ledgers = ledger_ids(&world);
+    let at = |ledger: usize, entry| Position::new(ledgers[ledger], entry);
+    let budget = world.context.cache.clone();
+    let mut read = |ml: &mut ManagedLedger, from, last| {
+        let (mut out, limit) = (Effects::new(), ReadLimit { max_entries: 100, max_bytes: 10_000 });
+        let read = ml.read_through(5, from, last, limit, &mut out);
+        shell.take(&mut out);
+        shell.settle(&mut world, ml);
+        let answer = shell.seen.drain(..).find_map(|effect| match effect {
+            Effect::EntriesRead { result, .. } => Some(result.unwrap()),
+            _ => None,
+        });
+        let entries = if let Read::Ready(entries) = read { entries } else { answer.unwrap_or_default() };
+        entries.iter().map(|entry| entry.position).collect::<Vec<_>>()
+    };
+    // From the cache, and from the bookies when it has forgotten them.
+    for _ in 0..2 {
+        for (from, last, expected) in [
+            (at(0, 1), at(0, 2), vec![at(0, 1), at(0, 2)]),
+            (at(0, 4), at(0, 3), vec![]),
+            (at(0, 4), at(0, 4), vec![at(0, 4)]),
+            (at(1, 1), at(1, 1), vec![at(1, 1)]),
+            (at(1, 1), Position::LATEST, vec![at(1, 1), at(1, 2)]),
+        ] {
+            assert_eq!(read(&mut ml, from, last), expected, "from {from} through {last}");
+        }
+        ml.forget_reader(5);
+        budget.set_budget(0);
+        assert!(!ml.expire_cache());
+    }
+}
+
+#[test]
+fn trimming_can_be_ordered_and_may_ignore_retention() {
+    let week = Retention::from_policy(7 * 24 * 60, -1);
+    let mut world = World::new(1, ManagedLedgerConfig { retention: week, ..small() });
+    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let id = cursor(&mut world, &mut ml, &mut shell, "s", true);
+    for tokens in [0..5, 5..10, 10..12] {
+        add(&world, &mut ml, &mut shell, tokens);
+        settle(&mut world, &mut ml, &mut shell);
+    }
+    let all = ledger_ids(&world);
+    let mut order = |world: &mut World, ml: &mut ManagedLedger, kept, consumed: Option<Position>| {
+        let mut out = Effects::new();
+        if let Some(position) = consumed {
+            ml.ack(world.now, id, &Ack::Cumulative { position, remaining: vec![] }, Some(1), &mut out);
+        }
+        ml.order_trim(world.now, kept, 2, &mut out);
+        shell.take(&mut out);
+        let mut told = settle(world, ml, &mut shell);
+        told.sort();
+        (told, ledger_ids(world))
+    };
+    let (one, both) = (vec!["ack 2".to_owned()], vec!["ack 1".to_owned(), "ack 2".to_owned()]);
+    // Nothing is consumed; then all is, but retention keeps it.
+    assert_eq!(order(&mut world, &mut ml, Kept::Unconsumed, None), (one.clone(), all.clone()));
+    let end = ml.last_confirmed();
+    assert_eq!(order(&mut world, &mut ml, Kept::Retained, Some(end)), (both, all.clone()));
+    // The ledger that takes the adds stays.
+    assert_eq!(order(&mut world, &mut ml, Kept::Unconsumed, None), (one, all[2..].to_vec()));
+    assert_eq!((ml.stats().entries, ml.next_index()), (2, 12));
+}
+
+#[test]
+fn gaps_of_any_length_are_acknowledged_at_once() {
+    let mut world = World::new(1, small());
+    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let id = cursor(&mut world, &mut ml, &mut shell, "s", true);
+    for at in 0..5 {
+        // Five entries fill a ledger.
+        add(&world, &mut ml, &mut shell, at * 5..at * 5 + 5);
+        settle(&mut world, &mut ml, &mut shell);
+    }
+    let ledgers = ledger_ids(&world);
+    let at = |ledger: usize, entry| Position::new(ledgers[ledger], entry);
+    let mut out = Effects::new();
+    let partial = Ack::Individual { position: at(2, 1), remaining: vec![1] };
+    ml.ack(world.now, id, &partial, None, &mut out);
+    // Between the second and the last but one: what is asked for is not acknowledged itself.
+    ml.ack_between(world.now, id, at(0, 1), at(4, 3), &mut out);
+    assert_eq!((ml.mark_delete(id), ml.backlog_entries(id)), (Some(at(0, -1)), 4));
+    assert!(!ml.is_acked(id, at(0, 1)) && ml.is_acked(id, at(0, 2)) && ml.is_acked(id, at(2, 1)));
+    assert!(ml.is_acked(id, at(4, 2)) && !ml.is_acked(id, at(4, 3)));
+    assert_eq!(ml.ack_set(id, at(2, 1)), None);
+    ml.ack_between(world.now, id, at(0, -1), at(0, 2), &mut out);
+    assert_eq!(ml.mark_delete(id), Some(at(4, 2)));
+    shell.take(&mut out);
+    ack(&world, &mut ml, &mut shell, id, at(4, 3), Some(7));
+    assert_eq!(settle(&mut world, &mut ml, &mut shell).last().unwrap(), "ack 7");
+    let reopened = world.open();
+    assert_eq!(reopened.mark_delete(reopened.cursor_named("s").unwrap()), Some(at(4, 3)));
 }

@@ -28,7 +28,7 @@ pub enum Address {
     },
     /// In the layout of Pulsar's metadata store, not that of BookKeeper's own etcd driver.
     Etcd {
-        /// `http://host:port` each, at least one.
+        /// `http://host:port` each, or `https://host:port`, at least one.
         endpoints: Vec<String>,
     },
     /// A tree in this process. `local` is a new one for each connection; every other name is shared.
@@ -184,7 +184,12 @@ fn parse_store(text: &str) -> Result<Address, String> {
         }
         "etcd" if rest.starts_with("//") => Err(other_etcd_layout(rest.trim_start_matches('/'))),
         "etcd" => {
-            Ok(Address::Etcd { endpoints: rest.split(',').map(|one| endpoint(one.trim())).collect::<Result<_, _>>()? })
+            let endpoints = rest.split(',').map(|one| endpoint(one.trim())).collect::<Result<Vec<_>, _>>()?;
+            let secured = endpoints.iter().filter(|endpoint| endpoint.starts_with("https://")).count();
+            if secured != 0 && secured != endpoints.len() {
+                return Err("some of its servers are `http://` and some `https://`: write one of them for all".into());
+            }
+            Ok(Address::Etcd { endpoints })
         }
         "memory" if rest.is_empty() => Err("it has no name: `memory:local`".into()),
         "memory" => Ok(Address::Memory { name: rest.into() }),
@@ -205,19 +210,16 @@ fn other_etcd_layout(rest: &str) -> String {
 
 /// etcd has no chroot. `/ledgers`, which the original's brokers append to a service URI, says what holds anyway.
 fn endpoint(text: &str) -> Result<String, String> {
-    let rest = match text.split_once("://") {
-        Some(("http", rest)) => rest,
-        None => text,
-        Some(("https", _)) => {
-            return Err(format!("`{text}`: TLS to etcd is not supported, write `http://host:port`"));
-        }
+    let (scheme, rest) = match text.split_once("://") {
+        Some((scheme @ ("http" | "https"), rest)) => (scheme, rest),
+        None => ("http", text),
         Some((other, _)) => return Err(format!("`{text}`: unknown scheme `{other}`, write `http://host:port`")),
     };
     let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
     if !matches!(path.trim_end_matches('/'), "" | "ledgers") {
         return Err(format!("`{text}`: a path behind an etcd server has no meaning, leave it out"));
     }
-    Ok(format!("http://{}", host(server, ETCD_PORT)?))
+    Ok(format!("{scheme}://{}", host(server, ETCD_PORT)?))
 }
 
 fn hosts(text: &str, separators: &[char], default_port: u16) -> Result<Vec<String>, String> {
@@ -299,6 +301,7 @@ mod tests {
             ("zk:[::1]:2182/", r#"ZooKeeper { servers: ["[::1]:2182"], chroot: None }"#),
             ("etcd:http://a:2379", r#"Etcd { endpoints: ["http://a:2379"] }"#),
             ("etcd:http://a:1,http://b:2", r#"Etcd { endpoints: ["http://a:1", "http://b:2"] }"#),
+            ("etcd:https://a", r#"Etcd { endpoints: ["https://a:2379"] }"#),
             ("etcd:a,b:2", r#"Etcd { endpoints: ["http://a:2379", "http://b:2"] }"#),
             ("memory:local", r#"Memory { name: "local" }"#),
         ] {
@@ -317,7 +320,7 @@ mod tests {
             ("zk:a:1//x", "must not"),
             ("zk://a:2181/x", "`zk:a:2181/x`"),
             ("https://a:2379", "`etcd:http://host:port`"),
-            ("etcd:https://a:2379", "TLS"),
+            ("etcd:https://a:2379,http://b:2379", "one of them for all"),
             ("etcd:http://a:2379/x", "no meaning"),
             ("etcd://a:2379/scope", "`metadata-store:etcd:http://a:2379`"),
             ("memory:", "`memory:local`"),

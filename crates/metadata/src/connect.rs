@@ -1,6 +1,7 @@
 //! The door to every store by its address.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,10 +9,10 @@ use parking_lot::Mutex;
 
 use crate::etcd::EtcdStore;
 use crate::zookeeper::ZooKeeperStore;
-use crate::{Address, MemoryStore, MetadataStore};
+use crate::{Address, BadConfig, MemoryStore, MetadataStore};
 
 /// How to connect. The defaults are those of the original's configuration files and start scripts.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectOptions {
     /// How long the store keeps our ephemeral nodes without hearing of us: `zkTimeout`, `metadataStoreSessionTimeoutMillis`.
     /// Servers have bounds of their own and round it into them.
@@ -24,6 +25,10 @@ pub struct ConnectOptions {
     /// What one request to ZooKeeper may hold, its value included: `jute.maxbuffer`. Larger values are refused; so are those beyond the
     /// servers' own limit, which has the same name. etcd has a limit of its servers only.
     pub max_packet_bytes: usize,
+    /// The file with certificates and logins, YAML for etcd and properties for ZooKeeper: `metadataStoreConfigPath`.
+    pub config_path: Option<PathBuf>,
+    /// New nodes of ZooKeeper are only for those who log in as we do: `zkEnableSecurity`.
+    pub private_nodes: bool,
 }
 
 impl Default for ConnectOptions {
@@ -33,6 +38,8 @@ impl Default for ConnectOptions {
             operation_timeout: Duration::from_secs(30),
             connect_deadline: Duration::from_secs(30),
             max_packet_bytes: 10 << 20,
+            config_path: None,
+            private_nodes: false,
         }
     }
 }
@@ -42,7 +49,18 @@ impl Default for ConnectOptions {
 pub enum ConnectError {
     #[error("{service} is too old: {oldest} or newer is needed")]
     TooOld { service: &'static str, oldest: &'static str },
-    #[error("the metadata store refuses the connection: {reason}")]
+    #[error(transparent)]
+    Config(#[from] BadConfig),
+    /// Protection is asked for that would not be there.
+    #[error("{0}")]
+    Unprotected(&'static str),
+    #[error("cannot listen on 127.0.0.1, which TLS to ZooKeeper needs")]
+    Loopback(#[source] std::io::Error),
+    #[error("cannot use TLS to reach the metadata store")]
+    Tls(#[from] tls::TlsError),
+    #[error(
+        "the metadata store refuses the connection: {reason}. Logins and certificates go into the file of metadataStoreConfigPath"
+    )]
     Refused { reason: String },
     /// Worth another try.
     #[error("no metadata session on `{servers}` within {within:?}: {reason}; does a server run there?")]
@@ -59,6 +77,9 @@ pub async fn connect(address: &Address, options: &ConnectOptions) -> Result<Arc<
         Address::ZooKeeper { servers, chroot } => {
             Ok(Arc::new(ZooKeeperStore::connect(servers, chroot.as_deref(), options).await?))
         }
+        Address::Etcd { .. } if options.private_nodes => Err(ConnectError::Unprotected(
+            "zkEnableSecurity protects nothing on etcd: take it away, and give etcd a user with a role instead",
+        )),
         Address::Etcd { endpoints } => Ok(Arc::new(EtcdStore::connect(endpoints, options).await?)),
     }
 }

@@ -31,6 +31,7 @@ mod etcd;
 mod memory;
 mod path;
 mod remote;
+mod secured;
 mod session;
 mod tree;
 mod watch;
@@ -41,6 +42,7 @@ pub use connect::{ConnectError, ConnectOptions, connect};
 pub use embedded::{CopyError, EmbeddedStore, Mode, OpenError, StoreCopy, StoreStats, Witness, sync_points};
 pub use memory::MemoryStore;
 pub use path::{MAX_PATH_BYTES, parent_of};
+pub use secured::{BadConfig, refusals};
 pub use session::{Session, SessionState, SessionWatch};
 pub use watch::{Event, WATCH_QUEUE_EVENTS, Watch};
 
@@ -202,6 +204,11 @@ pub enum MetadataError {
 }
 
 impl MetadataError {
+    /// No store takes the path, however often it is asked.
+    pub fn is_invalid_path(&self) -> bool {
+        matches!(self, Self::InvalidPath { .. })
+    }
+
     /// Another writer was first: `BadVersion`, which is also how "exists already" is told.
     pub fn is_bad_version(&self) -> bool {
         matches!(self, MetadataError::BadVersion { .. })

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -22,6 +23,8 @@ use crate::{
 pub struct MemoryStore {
     shared: Arc<Shared>,
     session: SessionCell,
+    /// The newest session that ended before its users knew, by its generation; 0: none.
+    expired: AtomicU64,
     watchers: Arc<Watchers>,
 }
 
@@ -79,6 +82,31 @@ impl MemoryStore {
         self.watchers.publish(&[Event::Resync]);
     }
 
+    /// Tells the session's users for how long servers would keep its nodes without a word. Nothing in here counts that time.
+    pub fn set_session_timeout(&self, timeout: Duration) {
+        self.session.set(Session { timeout, ..self.session.get() });
+    }
+
+    /// Tells the session's users that there is no contact with the servers, or again. Calls get through in any case: whether they
+    /// do is up to whoever plays the way to the servers.
+    pub fn suspend_session(&self, is_suspended: bool) {
+        let session = self.session.get();
+        let state = if is_suspended { SessionState::Suspended } else { SessionState::Alive };
+        if session.state != SessionState::Lost && session.state != state {
+            self.session.set(Session { state, ..session });
+        }
+    }
+
+    /// Ends the session as servers do that have not heard of it: its ephemeral nodes go and every call fails, but its users are
+    /// not told before [`MemoryStore::lose_session`].
+    pub fn expire_session(&self) {
+        let generation = self.session.get().generation;
+        let mut tree = self.shared.tree.lock();
+        self.expired.store(generation, Ordering::Relaxed);
+        self.write(&mut tree, &Op::EndSession { session: generation }, generation)
+            .expect("ending a session is never refused");
+    }
+
     fn on(shared: Arc<Shared>) -> MemoryStore {
         let watchers = Arc::new(Watchers::default());
         let mut tree = shared.tree.lock();
@@ -86,11 +114,11 @@ impl MemoryStore {
         tree.watchers.push(watchers.clone());
         let session = SessionCell::new(tree.last_session);
         drop(tree);
-        MemoryStore { shared, session, watchers }
+        MemoryStore { shared, session, expired: AtomicU64::new(0), watchers }
     }
 
     fn end(&self) {
-        if self.alive().is_ok() {
+        if self.session.get().state != SessionState::Lost {
             self.lose_session();
         }
         self.shared.tree.lock().watchers.retain(|watchers| !Arc::ptr_eq(watchers, &self.watchers));
@@ -99,7 +127,11 @@ impl MemoryStore {
 
     fn alive(&self) -> Result<u64, MetadataError> {
         match self.session.get() {
-            Session { state: SessionState::Alive, generation, .. } => Ok(generation),
+            Session { state: SessionState::Alive | SessionState::Suspended, generation, .. }
+                if self.expired.load(Ordering::Relaxed) != generation =>
+            {
+                Ok(generation)
+            }
             _ => Err(MetadataError::SessionLost),
         }
     }

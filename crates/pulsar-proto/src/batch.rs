@@ -36,6 +36,11 @@ impl BatchReader {
         BatchReader { rest: batch, index: 0, count }
     }
 
+    /// What was not read yet.
+    pub fn rest(&self) -> &Bytes {
+        &self.rest
+    }
+
     fn read(&mut self) -> Result<BatchedMessage, BatchError> {
         let index = self.index;
         let truncated = || BatchError::Truncated { index };

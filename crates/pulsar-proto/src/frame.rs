@@ -161,13 +161,21 @@ impl PayloadBlock {
     /// Builds the block of a message, with a checksum.
     pub fn build(metadata: &crate::proto::MessageMetadata, payload: &[u8]) -> Self {
         use prost::Message as _;
-        let metadata_len = metadata.encoded_len();
+        Self::write(metadata.encoded_len(), |bytes| metadata.encode_raw(bytes), payload)
+    }
+
+    /// The same for metadata that are encoded already.
+    pub fn build_encoded(metadata: &[u8], payload: &[u8]) -> Self {
+        Self::write(metadata.len(), |bytes| bytes.extend_from_slice(metadata), payload)
+    }
+
+    fn write(metadata_len: usize, write_metadata: impl FnOnce(&mut BytesMut), payload: &[u8]) -> Self {
         let mut bytes = BytesMut::with_capacity(CHECKSUM_LEN + SIZE_LEN + metadata_len + payload.len());
         bytes.extend_from_slice(&CHECKSUM_MAGIC);
         bytes.extend_from_slice(&[0; 4]);
         let size = u32::try_from(metadata_len).expect("message metadata is far below 4 GiB");
         bytes.extend_from_slice(&size.to_be_bytes());
-        metadata.encode_raw(&mut bytes);
+        write_metadata(&mut bytes);
         bytes.extend_from_slice(payload);
         let checksum = crc32c::crc32c(&bytes[CHECKSUM_LEN..]);
         bytes[CHECKSUM_MAGIC.len()..CHECKSUM_LEN].copy_from_slice(&checksum.to_be_bytes());
@@ -206,12 +214,7 @@ impl PayloadBlock {
     /// # Errors
     /// [`BlockError::NoMetadata`]: the sizes are wrong, although the checksum may be right.
     pub fn metadata_range(&self) -> Result<Range<usize>, BlockError> {
-        let error = BlockError::NoMetadata { bytes: self.bytes.len() };
-        let size_at = self.checksum.map_or(0, |_| CHECKSUM_LEN);
-        let Some(size) = self.bytes[size_at..].first_chunk() else { return Err(error) };
-        let start = size_at + SIZE_LEN;
-        let end = start + u32::from_be_bytes(*size) as usize;
-        if end > self.bytes.len() { Err(error) } else { Ok(start..end) }
+        metadata_range(&self.bytes)
     }
 
     /// The encoded `MessageMetadata`.
@@ -231,6 +234,16 @@ impl PayloadBlock {
 }
 
 const CHECKSUM_LEN: usize = CHECKSUM_MAGIC.len() + 4;
+
+/// [`PayloadBlock::metadata_range`] of bytes that nobody needs to hold.
+pub(crate) fn metadata_range(block: &[u8]) -> Result<Range<usize>, BlockError> {
+    let error = BlockError::NoMetadata { bytes: block.len() };
+    let size_at = if block.starts_with(&CHECKSUM_MAGIC) { CHECKSUM_LEN } else { 0 };
+    let Some(size) = block.get(size_at..).and_then(|rest| rest.first_chunk()) else { return Err(error) };
+    let start = size_at + SIZE_LEN;
+    let end = start + u32::from_be_bytes(*size) as usize;
+    if end > block.len() { Err(error) } else { Ok(start..end) }
+}
 
 /// Appends everything of a SEND or MESSAGE frame that comes before its payload block.
 pub fn encode_payload_command(command: impl Into<Command>, payload_len: usize, out: &mut BytesMut) {

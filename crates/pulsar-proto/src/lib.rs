@@ -12,6 +12,7 @@
 pub mod batch;
 pub mod command;
 pub mod compression;
+pub mod entry_facts;
 pub mod entry_metadata;
 pub mod frame;
 pub mod hash;
@@ -20,6 +21,7 @@ pub mod message_metadata;
 mod required;
 pub mod topic_name;
 pub mod topics_hash;
+pub mod transaction;
 pub mod wire;
 
 /// The wire types, generated from `proto/PulsarApi.proto`.
@@ -31,9 +33,11 @@ pub mod proto {
 }
 
 pub use command::{Command, DecodeError};
+pub use entry_facts::EntryFacts;
 pub use frame::{Frame, FrameDecoder, FrameError, PayloadBlock};
 pub use message_id::MessageId;
 pub use topic_name::{Domain, NamespaceName, TopicName};
+pub use transaction::TxnId;
 
 /// The protocol version Hulse speaks; CONNECTED carries the smaller of this and the client's.
 pub const PROTOCOL_VERSION: i32 = 21;

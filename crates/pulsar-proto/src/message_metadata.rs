@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use crate::frame::metadata_range;
 use crate::proto::CompressionType;
 use crate::wire::{Reader, WireError};
 
@@ -45,6 +46,13 @@ pub struct MetadataPeek<'a> {
     pub uuid: Option<&'a str>,
     pub chunk_id: Option<i32>,
     pub num_chunks_from_msg: Option<i32>,
+}
+
+/// How long after it was published the message in a payload block is due, both by its producer's clock.
+pub fn delay_of(block: &[u8]) -> Option<std::time::Duration> {
+    let peek = MetadataPeek::parse(&block[metadata_range(block).ok()?]).ok()?;
+    let due_ms = u64::try_from(peek.deliver_at_time_ms?).ok()?;
+    due_ms.checked_sub(peek.publish_time_ms).map(std::time::Duration::from_millis)
 }
 
 impl<'a> MetadataPeek<'a> {

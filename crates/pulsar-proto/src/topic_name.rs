@@ -253,8 +253,13 @@ impl TopicName {
         format!("{}/{}", self.namespace_str(), encode_form(&base[self.local_at as usize..]))
     }
 
-    /// Decides the bundle of the namespace the topic belongs to.
+    /// Decides the bundle of the namespace the topic belongs to. The log of a coordinator of transactions lies where the partition
+    /// does that stands for the coordinator.
     pub fn bundle_hash(&self) -> u32 {
+        if let Some(id) = self.full.strip_prefix("persistent://pulsar/system/__transaction_log_") {
+            let partition = format!("persistent://pulsar/system/transaction_coordinator_assign-partition-{id}");
+            return crc32fast::hash(partition.as_bytes());
+        }
         crc32fast::hash(self.full.as_bytes())
     }
 

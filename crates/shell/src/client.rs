@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bookkeeper_proto::{BookieId, DigestType, EntryId, LedgerMetadata, LedgersRoot};
 use bytes::Bytes;
-use ledger::remote::{Protocol, RemoteBookie, RemoteConfig, RemoteTls, ResolveError, resolve};
+use ledger::remote::{Protocol, RemoteBookie, RemoteConfig, RemoteTlsFiles, ResolveError, resolve};
 use ledger::{BookieAccess, Ledgers, LedgersConfig, OpenLedger, Quorums, Verify, WriteError};
 use metadata::MetadataStore;
 use rand::SeedableRng;
@@ -29,7 +29,7 @@ pub(crate) async fn bookie(
 
 /// How bookies are talked to.
 pub(crate) fn config(settings: &Settings) -> Result<RemoteConfig, Failure> {
-    let tls = settings.tls.as_ref().map(RemoteTls::from_files).transpose()?;
+    let tls = settings.tls.as_ref().map(RemoteTlsFiles::open).transpose()?;
     Ok(RemoteConfig {
         protocol: Protocol::V2,
         tls,

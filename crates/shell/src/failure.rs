@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use auto_recovery::{CatalogError, DecommissionError, NodeError, RepairError};
 use bookkeeper_proto::{BookieError, BookieId, LedgerId};
 use disk::OpenDiskError;
-use ledger::remote::{RemoteTlsError, ResolveError};
+use ledger::remote::{ResolveError, TlsError};
 use ledger::{AddError, LedgerError};
 use metadata::{ConnectError, MetadataError};
 
@@ -40,7 +40,7 @@ pub enum Failure {
     #[error(transparent)]
     Resolve(#[from] ResolveError),
     #[error(transparent)]
-    Tls(#[from] RemoteTlsError),
+    Tls(#[from] TlsError),
     #[error("bookie {bookie} did not do it")]
     Bookie { bookie: BookieId, source: BookieError },
     #[error("writing ledger {ledger} failed")]

@@ -2,7 +2,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ledger::remote::RemoteTlsFiles;
-use metadata::{AddressError, ServiceUri};
+use metadata::{AddressError, ConnectOptions, ServiceUri};
 
 /// What the shell needs of a bookie's configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -10,6 +10,8 @@ pub struct Settings {
     /// `metadataServiceUri`; where that is not given, what `zkServers`, `zkLedgersRootPath` and `ledgerManagerFactoryClass`
     /// make. `None`: neither is given.
     pub metadata: Option<ServiceUri>,
+    /// `metadataStoreConfigPath` and `zkEnableSecurity`.
+    pub connecting: ConnectOptions,
     pub journal_directories: Vec<PathBuf>,
     pub ledger_directories: Vec<PathBuf>,
     /// The `bookieId` of the bookie whose configuration this is, or its advertised address and port.
@@ -56,7 +58,13 @@ impl Settings {
             }
             (None, None) => None,
         };
+        let key = "zkEnableSecurity";
+        let private_nodes = text(key).map_or(Ok(false), |value| {
+            value.to_lowercase().parse().map_err(|_| BadSetting::Value { key, value, expected: "true or false" })
+        })?;
+        let config_path = text("metadataStoreConfigPath").map(PathBuf::from);
         Ok(Settings {
+            connecting: ConnectOptions { config_path, private_nodes, ..ConnectOptions::default() },
             metadata,
             journal_directories: folders("journalDirectories", "journalDirectory", "/tmp/bk-txn"),
             ledger_directories: folders("ledgerDirectories", "", "/tmp/bk-data"),

@@ -1,12 +1,13 @@
 //! Plays cluster histories on both cores until one breaks a promise: `cargo xtask sim`.
 
+use std::fmt::Debug;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use sim::cluster::{Outcome, Planted, Survey, Violation, explore};
+use sim::cluster::{Outcome, Planted, Survey, Violation, brokers, explore};
 
 #[derive(Parser)]
 struct Args {
@@ -19,6 +20,9 @@ struct Args {
     /// Threads
     #[arg(long, default_value_t = 2)]
     threads: usize,
+    /// Only brokers and their topics; else they get a history for every twenty of ledgers
+    #[arg(long)]
+    brokers: bool,
     /// Make each mistake that the simulator has to find, and say how many histories that took
     #[arg(long)]
     mistakes: bool,
@@ -33,35 +37,63 @@ fn main() -> ExitCode {
         for planted in Planted::ALL {
             let found = (args.seed..args.seed + args.seeds).find_map(|seed| explore(seed, Some(planted)).err());
             match found {
-                Some(violation) => println!("{planted:?}: seed {}: {}", violation.plan.seed, violation.broken),
+                Some(violation) => println!("{planted:?}: seed {}: {}", violation.seed, violation.broken),
+                None => println!("{planted:?}: not found"),
+            }
+        }
+        for planted in brokers::Planted::ALL {
+            let explore = |seed| brokers::explore(seed, Some(planted)).err();
+            match (args.seed..args.seed + args.seeds).find_map(explore) {
+                Some(violation) => println!("{planted:?}: seed {}: {}", violation.seed, violation.broken),
                 None => println!("{planted:?}: not found"),
             }
         }
         return ExitCode::SUCCESS;
     }
-    match explore_all(&args) {
+    let ledgers = || tell(&args, args.seeds, Survey::of_ledgers(), |seed| explore(seed, None), "");
+    let of_brokers = if args.brokers { args.seeds } else { args.seeds / 20 };
+    let topics = || tell(&args, of_brokers, Survey::of_brokers(), |seed| brokers::explore(seed, None), " --brokers");
+    if (args.brokers || ledgers()) && topics() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Plays histories of one kind, and says what they showed. False: that is not as it should be.
+fn tell<P: Send + Debug>(
+    args: &Args,
+    seeds: u64,
+    survey: Survey,
+    explore: fn(u64) -> Result<Outcome, Box<Violation<P>>>,
+    option: &str,
+) -> bool {
+    if seeds == 0 {
+        return true;
+    }
+    match explore_all(args, seeds, survey, explore) {
         Ok(survey) => {
             println!("{survey}");
             let missing = survey.missing();
             if !missing.is_empty() {
                 println!("these histories prove too little; never happened: {}", missing.join(", "));
-                return ExitCode::FAILURE;
             }
-            ExitCode::SUCCESS
+            missing.is_empty()
         }
         Err(violation) => {
             println!("{violation}");
-            println!("again: cargo xtask sim --seeds 1 --seed {}", violation.plan.seed);
-            ExitCode::FAILURE
+            println!("again: cargo xtask sim --seeds 1 --seed {}{option}", violation.seed);
+            false
         }
     }
 }
 
 /// The seeds go to the threads one by one; the first violation ends all.
-fn explore_all(args: &Args) -> Result<Survey, Box<Violation>> {
+fn explore_all<P: Send>(
+    args: &Args,
+    seeds: u64,
+    mut survey: Survey,
+    explore: fn(u64) -> Result<Outcome, Box<Violation<P>>>,
+) -> Result<Survey, Box<Violation<P>>> {
     let (next, is_over) = (&AtomicU64::new(args.seed), &AtomicBool::new(false));
-    let end = args.seed + args.seeds;
-    let (sender, results) = mpsc::channel::<Result<Outcome, Box<Violation>>>();
+    let end = args.seed + seeds;
+    let (sender, results) = mpsc::channel::<Result<Outcome, Box<Violation<P>>>>();
     #[expect(clippy::disallowed_methods, reason = "progress for a person at the terminal")]
     let began = Instant::now();
     std::thread::scope(|scope| {
@@ -70,14 +102,14 @@ fn explore_all(args: &Args) -> Result<Survey, Box<Violation>> {
             scope.spawn(move || {
                 while !is_over.load(Relaxed) {
                     let seed = next.fetch_add(1, Relaxed);
-                    if seed >= end || sender.send(explore(seed, None)).is_err() {
+                    if seed >= end || sender.send(explore(seed)).is_err() {
                         return;
                     }
                 }
             });
         }
         drop(sender);
-        let (mut survey, mut told) = (Survey::default(), Duration::ZERO);
+        let mut told = Duration::ZERO;
         for result in results {
             match result {
                 Ok(outcome) => survey.add(&outcome),
@@ -88,7 +120,7 @@ fn explore_all(args: &Args) -> Result<Survey, Box<Violation>> {
             }
             let played = survey.histories + survey.idle;
             let passed = began.elapsed();
-            if passed >= told + PROGRESS || played == args.seeds {
+            if passed >= told + PROGRESS || played == seeds {
                 told = passed;
                 println!("{played} histories, {:.0} a second", played as f64 / passed.as_secs_f64());
             }

@@ -160,7 +160,6 @@ fn config() -> ManagedLedgerConfig {
         lazy_cursor_interval: Duration::from_millis(100),
         max_entries_per_cursor_ledger: 5,
         max_ranges_in_metadata: 2,
-        cursor_snapshot_entries: 3,
         max_ranges_per_cursor_entry: 2,
         read_bytes: 4000,
         ..ManagedLedgerConfig::default()
@@ -264,7 +263,8 @@ impl Node<'_> {
     }
 
     fn now(&self) -> Now {
-        Now { unix_ms: self.promises.clock_ms, monotonic_ms: self.promises.clock_ms }
+        let ms = self.promises.clock_ms;
+        Now { unix_ms: ms, monotonic_ms: ms, monotonic_us: 1000 * ms }
     }
 
     fn token(&mut self, topic: u32, request: Request) -> u64 {
@@ -383,7 +383,8 @@ impl Node<'_> {
                 && let Some(managed_ledger) = self.topics.get_mut(&topic)
             {
                 let mut out = Effects::new();
-                let now = Now { unix_ms: self.promises.clock_ms, monotonic_ms: self.promises.clock_ms };
+                let now =
+                    Now { unix_ms: self.promises.clock_ms, monotonic_ms: self.promises.clock_ms, ..Now::default() };
                 managed_ledger.on_event(now, Event::Finished(result), &mut out);
                 self.perform(topic, out)?;
             }

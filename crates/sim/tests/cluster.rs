@@ -4,7 +4,7 @@ use sim::cluster::{Plan, Planted, Survey, explore, play};
 
 #[test]
 fn promises_are_kept_whatever_breaks() {
-    let mut survey = Survey::default();
+    let mut survey = Survey::of_ledgers();
     for seed in 0..600 {
         survey.add(&explore(seed, None).unwrap_or_else(|violation| panic!("{violation}")));
     }

@@ -3,7 +3,8 @@
 use std::error::Error;
 use std::io::ErrorKind;
 
-use client::{ConnectError, OpenError, ReceiveError, RequestError, SendError, UrlError};
+use client::{ConfError, ConnectError, OpenError, ReceiveError, RequestError, SendError, UrlError};
+use identity::signing::BadKey;
 use pulsar_proto::TopicName;
 use pulsar_proto::proto::ServerError;
 use thiserror::Error as ThisError;
@@ -13,6 +14,10 @@ use thiserror::Error as ThisError;
 pub(crate) enum Failure {
     #[error(transparent)]
     Url(#[from] UrlError),
+    #[error(transparent)]
+    Conf(#[from] ConfError),
+    #[error(transparent)]
+    Key(#[from] BadKey),
     #[error(transparent)]
     Open(#[from] OpenError),
     #[error("cannot send a message")]
@@ -80,12 +85,30 @@ fn way_out(failure: &Failure) -> Option<String> {
                 _ => format!("If it is not the right one, {other_address}"),
             })
         }
-        RequestError::Connect(ConnectError::Handshake { .. } | ConnectError::Timeout { .. }) => {
-            Some("The binary protocol is usually at port 6650, not at that of HTTP.".to_owned())
+        RequestError::Connect(ConnectError::Handshake { .. } | ConnectError::Timeout { .. }) => Some(
+            "The binary protocol is usually at port 6650, not at that of HTTP. A port for TLS, usually 6651, has a pulsar+ssl:// address."
+                .to_owned(),
+        ),
+        RequestError::Connect(ConnectError::Tls { source, .. }) => Some(way_out_of_tls(&source.to_string())),
+        RequestError::Refused { code, message } | RequestError::Connect(ConnectError::Refused { code, message, .. }) => {
+            way_out_of_refusal(*code, &message.to_lowercase(), topic)
         }
-        RequestError::Refused { code, message } => way_out_of_refusal(*code, &message.to_lowercase(), topic),
         _ => None,
     }
+}
+
+/// `reason`: in the words of the TLS library.
+fn way_out_of_tls(reason: &str) -> String {
+    let text = if reason.contains("UnknownIssuer") {
+        "Name the PEM file with the authority of the server's certificate: --trust-cert-file FILE, or tlsTrustCertsFilePath in client.conf."
+    } else if reason.contains("not valid for name") {
+        "Use the host that the certificate names, or let any through with --tls-enable-hostname-verification=false."
+    } else if reason.contains("CertificateRequired") || reason.contains("certificate required") {
+        "Show a certificate: --auth-plugin tls --auth-params tlsCertFile:FILE,tlsKeyFile:FILE."
+    } else {
+        "Is it the port for TLS, usually 6651? A port in clear, usually 6650, has a pulsar:// address."
+    };
+    text.to_owned()
 }
 
 /// One code has several reasons, which only the server's words tell apart: they are the same in the original. `topic`: as it was
@@ -126,8 +149,14 @@ fn way_out_of_refusal(code: ServerError, message: &str, topic: &str) -> Option<S
         ServerError::ProducerBusy if message.contains("already connected") => {
             "Choose another name with --producer-name, or none: the server then gives one.".to_owned()
         }
-        ServerError::AuthenticationError | ServerError::AuthorizationError => {
-            "This tool has no credentials to show yet.".to_owned()
+        ServerError::AuthenticationError => {
+            "Show credentials that the server takes, for example a token: --auth-plugin token --auth-params file:///PATH, or authPlugin and \
+             authParams in client.conf."
+                .to_owned()
+        }
+        ServerError::AuthorizationError => {
+            "Ask whoever looks after the namespace for the right to do it, or come with other credentials (--auth-plugin, --auth-params)."
+                .to_owned()
         }
         _ => return None,
     };

@@ -1,12 +1,13 @@
 //! The original's options of one dash and several letters, which no parser of ours knows.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 /// The original's name and ours.
 type Names = &'static [(&'static str, &'static str)];
 
 /// By tool and subcommand; empty: it has none.
-const OPTIONS: [(&str, &str, Names); 7] = [
+const OPTIONS: [(&str, &str, Names); 9] = [
     (
         "standalone",
         "",
@@ -18,6 +19,8 @@ const OPTIONS: [(&str, &str, Names); 7] = [
         &[
             ("-md", "--metadata-store"),
             ("-zk", "--zookeeper"),
+            ("-mscp", "--metadata-store-config-path"),
+            ("-cmscp", "--configuration-metadata-store-config-path"),
             ("-cms", "--configuration-metadata-store"),
             ("-cs", "--configuration-store"),
             ("-gzk", "--global-zookeeper"),
@@ -41,6 +44,7 @@ const OPTIONS: [(&str, &str, Names); 7] = [
         "perf",
         "produce",
         &[
+            ("-cf", "--conf-file"),
             ("-threads", "--num-test-threads"),
             ("-pn", "--producer-name"),
             ("-db", "--disable-batching"),
@@ -57,6 +61,7 @@ const OPTIONS: [(&str, &str, Names); 7] = [
         "perf",
         "consume",
         &[
+            ("-cf", "--conf-file"),
             ("-ns", "--num-subscriptions"),
             ("-ss", "--subscriptions"),
             ("-st", "--subscription-type"),
@@ -65,8 +70,24 @@ const OPTIONS: [(&str, &str, Names); 7] = [
             ("-ioThreads", "--num-io-threads"),
         ],
     ),
-    ("perf", "read", &[("-time", "--test-duration"), ("-ioThreads", "--num-io-threads")]),
+    ("tokens", "create", &[("-sk", "--secret-key"), ("-pk", "--private-key"), ("-hs", "--headers")]),
+    ("tokens", "validate", &[("-sk", "--secret-key"), ("-pk", "--public-key")]),
+    ("perf", "read", &[("-cf", "--conf-file"), ("-time", "--test-duration"), ("-ioThreads", "--num-io-threads")]),
 ];
+
+/// What the original's programs are here: so a link to this binary can have their names. `pulsar` and `bookkeeper` are followed by
+/// commands that this binary has, too.
+const PROGRAMS: [(&str, &str); 3] = [("pulsar-admin", "admin"), ("pulsar-client", "client"), ("pulsar-perf", "perf")];
+
+/// Names the command that the program's own name stands for.
+pub fn called_as(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut arguments: Vec<OsString> = arguments.into_iter().collect();
+    let name = arguments.first().and_then(|path| Path::new(path).file_name());
+    if let Some((_, command)) = PROGRAMS.iter().find(|(program, _)| name.is_some_and(|name| name == *program)) {
+        arguments.insert(1, (*command).into());
+    }
+    arguments
+}
 
 /// Replaces them by their long forms; everything else stays as it is. `-st Shared` and `-st=Shared` both work.
 pub fn long_options(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
@@ -94,7 +115,20 @@ pub fn long_options(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsStri
 mod tests {
     use std::ffi::OsString;
 
-    use super::long_options;
+    use super::{called_as, long_options};
+
+    #[test]
+    fn links_with_the_names_of_the_originals_programs() {
+        let check = |given: &str, expected: &str| {
+            let got = called_as(given.split(' ').map(OsString::from));
+            let expected: Vec<OsString> = expected.split(' ').map(OsString::from).collect();
+            assert_eq!(got, expected);
+        };
+        check("/usr/bin/pulsar-admin topics list t/n", "/usr/bin/pulsar-admin admin topics list t/n");
+        check("pulsar-perf produce t", "pulsar-perf perf produce t");
+        check("pulsar standalone", "pulsar standalone");
+        check("hulse admin", "hulse admin");
+    }
 
     #[test]
     fn short_names_of_several_letters() {

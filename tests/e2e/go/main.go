@@ -41,6 +41,7 @@ var scenarios = []scenario{
 	{"reader", reader},
 	{"seek", seek},
 	{"schemas", schemas},
+	{"terraform", terraform},
 }
 
 func main() {

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use clap::Parser;
-use client::{Client, ClientOptions};
+use client::{Client, ClientConf};
 use rand::{RngCore, SeedableRng};
 
 use self::case::Case;
@@ -32,7 +32,8 @@ pub(crate) use self::startup::{StartupArgs, startup};
 
 #[derive(Parser)]
 pub(crate) struct Args {
-    /// A running server: LABEL=pulsar://HOST:PORT@PID[,PID]; may be repeated. None: the release binary on a folder of its own
+    /// A running server: LABEL=pulsar://HOST:PORT@PID[,PID], or pulsar+ssl://; may be repeated. Credentials and certificates: in the file
+    /// that $PULSAR_CLIENT_CONF names. None: the release binary on a folder of its own
     #[arg(long = "target", value_name = "TARGET")]
     targets: Vec<Target>,
     /// `rate-N`: N messages a second; `full`: as many as it takes
@@ -129,20 +130,21 @@ fn again_in_release() -> Option<Result<(), Failed>> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "measuring is reading the clock")]
-fn now() -> Instant {
+pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
 #[expect(clippy::disallowed_methods, reason = "a message carries the time of its publication")]
-fn wall_clock_ms() -> u64 {
+pub(crate) fn wall_clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `address`: `host:port`.
+/// Credentials and certificates are those of `client.conf`, as for the tools.
 fn client(address: &str) -> Result<Client, Failed> {
-    let url = format!("pulsar://{address}").parse().map_err(failed)?;
-    Ok(Client::new(url, ClientOptions::default()))
+    let url = address.parse().map_err(failed)?;
+    let options = ClientConf::find(None, &["PULSAR_CLIENT_CONF"]).and_then(|conf| conf.options(&url));
+    Ok(Client::new(url, options.map_err(failed)?))
 }
 
 /// A payload that no codec and no disk can shrink.
@@ -153,6 +155,6 @@ pub(crate) fn incompressible(bytes: usize) -> Bytes {
 }
 
 /// A thread that panicked has said so already.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -96,7 +96,7 @@ impl Server {
     }
 
     pub(crate) fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        format!("pulsar://127.0.0.1:{}", self.port)
     }
 
     fn kill(&mut self) {

@@ -6,7 +6,7 @@ use std::str::FromStr;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) label: String,
-    /// `host:port`.
+    /// `pulsar://host:port`, or `pulsar+ssl://`.
     pub(crate) address: String,
     pub(crate) pids: Vec<u32>,
 }
@@ -26,10 +26,10 @@ impl FromStr for Target {
     }
 }
 
-/// `host:port` of a service URL.
-pub(crate) fn address(url: &str) -> Option<String> {
-    let address = url.strip_prefix("pulsar://")?.trim_end_matches('/');
-    let (host, port) = address.rsplit_once(':')?;
+/// A service URL with one host and its port.
+fn address(url: &str) -> Option<String> {
+    let address = url.trim_end_matches('/');
+    let (host, port) = address.strip_prefix("pulsar://").or(address.strip_prefix("pulsar+ssl://"))?.rsplit_once(':')?;
     port.parse::<u16>().ok()?;
     (!host.is_empty()).then(|| address.to_owned())
 }
@@ -44,9 +44,10 @@ mod tests {
             let expected = Target { label: label.to_owned(), address: address.to_owned(), pids: pids.to_vec() };
             assert_eq!(text.parse(), Ok(expected), "{text}");
         };
-        check("new=pulsar://127.0.0.1:6650@17", "new", "127.0.0.1:6650", &[17]);
-        check("a b=pulsar://localhost:6650/@1,2,3", "a b", "localhost:6650", &[1, 2, 3]);
-        check("six=pulsar://[::1]:6650@9", "six", "[::1]:6650", &[9]);
+        check("new=pulsar://127.0.0.1:6650@17", "new", "pulsar://127.0.0.1:6650", &[17]);
+        check("a b=pulsar://localhost:6650/@1,2,3", "a b", "pulsar://localhost:6650", &[1, 2, 3]);
+        check("six=pulsar://[::1]:6650@9", "six", "pulsar://[::1]:6650", &[9]);
+        check("tls=pulsar+ssl://h:1@1", "tls", "pulsar+ssl://h:1", &[1]);
     }
 
     #[test]
@@ -63,7 +64,7 @@ mod tests {
             "a=pulsar://h:1@",
             "a=pulsar://h:1@0",
             "a=pulsar://h:1@1,",
-            "a=pulsar+ssl://h:1@1",
+            "a=http://h:1@1",
         ] {
             let error = bad.parse::<Target>().unwrap_err();
             assert!(error.contains("LABEL=pulsar://HOST:PORT@PID"), "{bad}: {error}");

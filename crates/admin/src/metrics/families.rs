@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use broker::stats::{ConsumerMetrics, ProducerMetrics, SubscriptionMetrics, TopicMetrics};
+use broker::stats::{ConsumerMetrics, ProducerMetrics, StorageMetrics, SubscriptionMetrics, TopicMetrics};
 
 /// The label that tells types of backlog quotas apart.
 pub(super) const QUOTA_TYPES: [[(&str, &str); 1]; 2] = [[("quota_type", "size")], [("quota_type", "time")]];
@@ -35,6 +35,12 @@ impl From<u64> for Number {
     }
 }
 
+impl From<u32> for Number {
+    fn from(number: u32) -> Self {
+        Number::Whole(i64::from(number))
+    }
+}
+
 impl From<f64> for Number {
     fn from(number: f64) -> Self {
         Number::Real(number)
@@ -50,6 +56,8 @@ impl From<bool> for Number {
 /// A name, and how its values are read.
 pub(super) enum Family {
     Topic(&'static str, fn(&TopicMetrics) -> Number),
+    /// Nothing for a topic that was neither written nor read.
+    Storage(&'static str, fn(&StorageMetrics) -> Number),
     /// One value for each type of backlog quota: size, then age.
     Quotas(&'static str, fn(&TopicMetrics) -> [u64; 2]),
     Subscription(&'static str, fn(&SubscriptionMetrics) -> Number),
@@ -63,6 +71,7 @@ impl Family {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Family::Topic(name, _)
+            | Family::Storage(name, _)
             | Family::Quotas(name, _)
             | Family::Subscription(name, _)
             | Family::Out(name, ..)
@@ -72,7 +81,7 @@ impl Family {
     }
 }
 
-use Family::{Consumer, Out, Producer, Quotas, Subscription, Topic};
+use Family::{Consumer, Out, Producer, Quotas, Storage, Subscription, Topic};
 
 /// The original calls all of them gauges, also what only grows.
 pub(super) const FAMILIES: &[Family] = &[
@@ -94,6 +103,35 @@ pub(super) const FAMILIES: &[Family] = &[
     Topic("pulsar_msg_backlog", |topic| topic.backlog.into()),
     Topic("pulsar_in_bytes_total", |topic| topic.bytes_in.into()),
     Topic("pulsar_in_messages_total", |topic| topic.msg_in.into()),
+    Storage("pulsar_storage_write_latency_le_0_5", |all| all.write_latency_us.counts[0].into()),
+    Storage("pulsar_storage_write_latency_le_1", |all| all.write_latency_us.counts[1].into()),
+    Storage("pulsar_storage_write_latency_le_5", |all| all.write_latency_us.counts[2].into()),
+    Storage("pulsar_storage_write_latency_le_10", |all| all.write_latency_us.counts[3].into()),
+    Storage("pulsar_storage_write_latency_le_20", |all| all.write_latency_us.counts[4].into()),
+    Storage("pulsar_storage_write_latency_le_50", |all| all.write_latency_us.counts[5].into()),
+    Storage("pulsar_storage_write_latency_le_100", |all| all.write_latency_us.counts[6].into()),
+    Storage("pulsar_storage_write_latency_le_200", |all| all.write_latency_us.counts[7].into()),
+    Storage("pulsar_storage_write_latency_le_1000", |all| all.write_latency_us.counts[8].into()),
+    Storage("pulsar_storage_write_latency_overflow", |all| all.write_latency_us.counts[9].into()),
+    Storage("pulsar_storage_write_latency_sum", |all| all.write_latency_us.sum.into()),
+    Storage("pulsar_storage_write_latency_count", |all| all.write_latency_us.count().into()),
+    Storage("pulsar_entry_size_le_128", |all| all.entry_bytes.counts[0].into()),
+    Storage("pulsar_entry_size_le_512", |all| all.entry_bytes.counts[1].into()),
+    Storage("pulsar_entry_size_le_1_kb", |all| all.entry_bytes.counts[2].into()),
+    Storage("pulsar_entry_size_le_2_kb", |all| all.entry_bytes.counts[3].into()),
+    Storage("pulsar_entry_size_le_4_kb", |all| all.entry_bytes.counts[4].into()),
+    Storage("pulsar_entry_size_le_16_kb", |all| all.entry_bytes.counts[5].into()),
+    Storage("pulsar_entry_size_le_100_kb", |all| all.entry_bytes.counts[6].into()),
+    Storage("pulsar_entry_size_le_1_mb", |all| all.entry_bytes.counts[7].into()),
+    Storage("pulsar_entry_size_le_overflow", |all| all.entry_bytes.counts[8].into()),
+    // Dashboards ask for this name, which the original does not have.
+    Storage("pulsar_entry_size_overflow", |all| all.entry_bytes.counts[8].into()),
+    Storage("pulsar_entry_size_sum", |all| all.entry_bytes.sum.into()),
+    Storage("pulsar_entry_size_count", |all| all.entry_bytes.count().into()),
+    Storage("pulsar_storage_write_rate", |all| all.write_rate.into()),
+    Storage("pulsar_storage_read_rate", |all| (all.cached.entries + all.fetched.entries).into()),
+    Storage("pulsar_storage_read_latency_count", |all| all.read.into()),
+    Storage("pulsar_storage_read_cache_misses_rate", |all| all.fetched.entries.into()),
     Subscription("pulsar_subscription_back_log", |one| one.backlog.into()),
     Subscription("pulsar_subscription_back_log_no_delayed", |one| one.backlog.into()),
     Subscription("pulsar_subscription_in_replay", |one| one.in_replay.into()),

@@ -1,9 +1,8 @@
 //! Backlog quotas of a namespace, and what they and its retention must have to do with each other.
 
-use axum::Router;
+use access::{Access, PolicyName, Right};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::{get, post};
 use broker::BrokerErrorKind as Kind;
 use broker::door::{BacklogQuota, BacklogQuotas, Policies, RetentionPolicies};
 use serde::Deserialize;
@@ -12,12 +11,17 @@ use serde_json::{Map, Value};
 use super::{Names, of};
 use crate::reply::{self, Answer, Refusal, Say};
 use crate::request::{Asked, Body, whole_number};
+use crate::rights::{Routes, get, post};
 use crate::{Admin, path};
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/{tenant}/{namespace}/backlogQuotaMap", get(read))
-        .route("/{tenant}/{namespace}/backlogQuota", post(set).delete(remove))
+pub(super) fn routes() -> Routes {
+    let change = Right::NamespacePolicy(PolicyName::Backlog, Access::Write);
+    Routes::new()
+        .route(
+            "/{tenant}/{namespace}/backlogQuotaMap",
+            get(Right::NamespacePolicy(PolicyName::Backlog, Access::Read), read),
+        )
+        .route("/{tenant}/{namespace}/backlogQuota", post(change, set).delete(change, remove))
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -30,9 +34,19 @@ enum QuotaType {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct QuotaQuery {
+pub(crate) struct QuotaQuery {
     #[serde(default)]
     backlog_quota_type: QuotaType,
+}
+
+impl QuotaQuery {
+    /// As in the stored map.
+    pub(crate) fn name(&self) -> &'static str {
+        match self.backlog_quota_type {
+            QuotaType::DestinationStorage => "destination_storage",
+            QuotaType::MessageAge => "message_age",
+        }
+    }
 }
 
 impl QuotaType {
@@ -94,7 +108,7 @@ async fn change(
 }
 
 /// Clients also send the numbers as text.
-fn parse(body: Body) -> Result<BacklogQuota, Refusal> {
+pub(crate) fn parse(body: Body) -> Result<BacklogQuota, Refusal> {
     let Some(mut fields) = body.parse::<Map<String, Value>>()? else {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "The request entity cannot be empty."));
     };
@@ -109,7 +123,7 @@ fn parse(body: Body) -> Result<BacklogQuota, Refusal> {
 }
 
 /// What is retained has to be more than what may pile up.
-fn is_within(quota: &BacklogQuota, retention: &RetentionPolicies) -> bool {
+pub(crate) fn is_within(quota: &BacklogQuota, retention: &RetentionPolicies) -> bool {
     let (minutes, mb) = (retention.retention_time_in_minutes, retention.retention_size_in_mb);
     (mb <= 0 || quota.limit_bytes < mb.saturating_mul(1 << 20))
         && (minutes <= 0 || quota.limit_seconds < minutes.saturating_mul(60))

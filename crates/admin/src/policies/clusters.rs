@@ -1,26 +1,40 @@
 //! Where a namespace is replicated to and allowed: nowhere but here, while there is no geo-replication.
 
-use axum::Router;
+use access::{Access, PolicyName, Right};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::get;
 use broker::BrokerErrorKind as Kind;
 use broker::door::Policies;
 use serde_json::{Value, json};
 
 use super::{Names, of};
+use crate::namespaces::GLOBAL;
 use crate::reply::{self, Answer, Refusal, Say};
 use crate::request::Body;
+use crate::rights::{Routes, get};
 use crate::{Admin, path};
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/{tenant}/{namespace}/replication", get(replication).post(set_replication))
-        .route("/{tenant}/{namespace}/allowedClusters", get(allowed).post(set_allowed))
+pub(super) fn routes() -> Routes {
+    let right = Right::NamespacePolicy;
+    Routes::new()
+        .route(
+            "/{tenant}/{namespace}/replication",
+            get(right(PolicyName::Replication, Access::Read), replication)
+                .post(right(PolicyName::Replication, Access::Write), set_replication),
+        )
+        .route(
+            "/{tenant}/{namespace}/allowedClusters",
+            get(right(PolicyName::AllowClusters, Access::Read), allowed)
+                .post(right(PolicyName::AllowClusters, Access::Write), set_allowed),
+        )
 }
 
 async fn replication(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
-    reply::json(of(&admin, &tenant, &namespace).await?.replication_clusters)
+    let policies = of(&admin, &tenant, &namespace).await?;
+    if path::namespace(&tenant, &namespace)?.cluster().is_some_and(|cluster| cluster != GLOBAL) {
+        return Err(Refusal::precondition("Cannot get the replication clusters for a non-global namespace"));
+    }
+    reply::json(policies.replication_clusters)
 }
 
 /// What was sent, if all of it is the own cluster.

@@ -5,48 +5,56 @@
 
 mod backlog;
 mod clusters;
+mod single;
 mod table;
-mod values;
+pub(crate) mod values;
 mod whole;
 
-use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use axum::routing::{MethodRouter, delete, get, post, put};
 use broker::BrokerErrorKind as Kind;
 use broker::door::Policies;
 use serde_json::{Map, Value};
 
 use crate::reply::{self, Answer, Refusal, Say};
 use crate::request::Body;
+use crate::rights::{Endpoint, Routes, get};
 use crate::{Admin, path};
 
 use self::table::{Place, Policy, Unset};
 
+pub(crate) use self::backlog::{QuotaQuery, is_within, parse as parse_quota};
 pub(crate) use self::whole::{check, shown, taken};
 
-pub(crate) fn routes() -> Router<Admin> {
-    let mut router = Router::new().merge(backlog::routes()).merge(clusters::routes());
+pub(crate) fn routes() -> Routes {
+    let mut router = Routes::new().merge(backlog::routes()).merge(clusters::routes()).merge(single::routes());
     for policy in table::POLICIES {
         router = router.route(&format!("/{{tenant}}/{{namespace}}/{}", policy.path), endpoint(policy));
+        // The only one that is removed at another path. Brokers of the original may have set it.
+        if policy.path == "offloadPolicies" {
+            router =
+                router.route("/{tenant}/{namespace}/removeOffloadPolicies", removable(Endpoint::default(), policy));
+        }
     }
     router
 }
 
 type Names = Path<(String, String)>;
 
-fn endpoint(policy: &'static Policy) -> MethodRouter<Admin> {
-    let mut endpoint = get(move |admin, names| read(policy, admin, names));
+fn endpoint(policy: &'static Policy) -> Endpoint {
+    let (look, change) = (policy.read, policy.write);
+    let endpoint = get(look, move |admin, names| read(policy, admin, names));
     let set = move |admin, names, body| write(policy, admin, names, body);
-    endpoint = endpoint.merge(match policy.verb {
-        table::Verb::Post => post(set),
-        table::Verb::Put | table::Verb::PutOk => put(set),
-    });
-    if policy.removable {
-        endpoint = endpoint.merge(delete(move |admin, names| remove(policy, admin, names)));
-    }
-    endpoint
+    let endpoint = match policy.verb {
+        table::Verb::Post => endpoint.post(change, set),
+        table::Verb::Put | table::Verb::PutOk => endpoint.put(change, set),
+    };
+    if policy.removable { removable(endpoint, policy) } else { endpoint }
+}
+
+fn removable(endpoint: Endpoint, policy: &'static Policy) -> Endpoint {
+    endpoint.delete(policy.write, move |admin, names| remove(policy, admin, names))
 }
 
 /// The policies of an existing namespace.
@@ -99,7 +107,6 @@ async fn read(policy: &'static Policy, State(admin): State<Admin>, Path((tenant,
         (None, Unset::Flag(flag)) => reply::json(flag),
         (None, Unset::Word(word)) => reply::json(word),
         (None, Unset::EmptyList) => reply::json([(); 0]),
-        (None, Unset::EmptyMap) => reply::json(Map::new()),
     }
 }
 
@@ -135,6 +142,7 @@ async fn change(
         if changed.retention_policies != policies.retention_policies {
             backlog::check_retention(&changed, config.default_backlog_quota)?;
         }
+        values::check_bookies(admin, policies.persistence.as_ref(), changed.persistence.as_ref())?;
         *policies = changed;
         Ok::<(), Refusal>(())
     };

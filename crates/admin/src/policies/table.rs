@@ -1,6 +1,6 @@
 //! The table of policies: path, place in the stored JSON, what is accepted, what is answered while it is not set.
 
-use axum::http::StatusCode;
+use access::{Access, PolicyName, PolicyName as Of, Right};
 use serde_json::{Value, json};
 
 use super::values;
@@ -33,7 +33,6 @@ pub(super) enum Unset {
     Flag(bool),
     Word(&'static str),
     EmptyList,
-    EmptyMap,
 }
 
 /// From a body (`None`: empty) to what is stored (`None`: not set any more).
@@ -41,6 +40,9 @@ type Accept = fn(Option<Value>) -> Result<Option<Value>, Refusal>;
 
 pub(super) struct Policy {
     pub path: &'static str,
+    /// What it takes to see it, and to change it.
+    pub read: Right,
+    pub write: Right,
     pub place: Place,
     pub verb: Verb,
     pub removable: bool,
@@ -54,9 +56,11 @@ const NO_NAMESPACE: &str = "Namespace does not exist";
 const NO_POLICIES: &str = "Namespace policies does not exist";
 
 /// The commonest form; the table says what is different.
-const fn policy(path: &'static str, field: &'static str, accept: Accept) -> Policy {
+const fn policy(path: &'static str, name: PolicyName, field: &'static str, accept: Accept) -> Policy {
     Policy {
         path,
+        read: Right::NamespacePolicy(name, Access::Read),
+        write: Right::NamespacePolicy(name, Access::Write),
         place: Place::Field(field),
         verb: Verb::Post,
         removable: true,
@@ -66,11 +70,6 @@ const fn policy(path: &'static str, field: &'static str, accept: Accept) -> Poli
     }
 }
 
-/// For policies that nothing acts on in this version.
-fn not_yet(_: Option<Value>) -> Result<Option<Value>, Refusal> {
-    Err(Refusal::not_yet("this policy is"))
-}
-
 macro_rules! limit {
     ($name:literal) => {
         |body| values::number_from_0(body, concat!($name, " must be 0 or more"))
@@ -78,63 +77,98 @@ macro_rules! limit {
 }
 
 pub(super) const POLICIES: &[Policy] = &[
-    Policy { missing: NO_POLICIES, ..policy("retention", "retention_policies", values::retention) },
-    policy("inactiveTopicPolicies", "inactive_topic_policies", values::inactive_topics),
-    policy("messageTTL", "message_ttl_in_seconds", |body| {
+    Policy { missing: NO_POLICIES, ..policy("retention", Of::Retention, "retention_policies", values::retention) },
+    policy("inactiveTopicPolicies", Of::InactiveTopic, "inactive_topic_policies", values::inactive_topics),
+    policy("messageTTL", Of::Ttl, "message_ttl_in_seconds", |body| {
         values::number_from_0(body, "Invalid value for message TTL, message TTL must >= 0")
     }),
-    policy("subscriptionExpirationTime", "subscription_expiration_time_minutes", |body| {
-        values::number_from_0(body, "Invalid value for subscription expiration time")
-    }),
-    policy("persistence", "persistence", values::persistence),
-    policy("deduplication", "deduplicationEnabled", values::flag),
+    policy(
+        "subscriptionExpirationTime",
+        Of::SubscriptionExpirationTime,
+        "subscription_expiration_time_minutes",
+        |body| values::number_from_0(body, "Invalid value for subscription expiration time"),
+    ),
+    policy("persistence", Of::Persistence, "persistence", values::persistence),
+    policy("deduplication", Of::Deduplication, "deduplicationEnabled", values::flag),
     Policy {
         removable: false,
         missing: NO_POLICIES,
-        ..policy("deduplicationSnapshotInterval", "deduplicationSnapshotIntervalSeconds", |body| match body {
-            None => Ok(None),
-            body => values::number_from_0(body, "interval must be greater than or equal to 0"),
-        })
+        ..policy(
+            "deduplicationSnapshotInterval",
+            Of::DeduplicationSnapshot,
+            "deduplicationSnapshotIntervalSeconds",
+            |body| match body {
+                None => Ok(None),
+                body => values::number_from_0(body, "interval must be greater than or equal to 0"),
+            },
+        )
     },
-    policy("maxProducersPerTopic", "max_producers_per_topic", limit!("maxProducersPerTopic")),
-    policy("maxConsumersPerTopic", "max_consumers_per_topic", limit!("maxConsumersPerTopic")),
-    policy("maxConsumersPerSubscription", "max_consumers_per_subscription", limit!("maxConsumersPerSubscription")),
+    policy("maxProducersPerTopic", Of::MaxProducers, "max_producers_per_topic", limit!("maxProducersPerTopic")),
+    policy("maxConsumersPerTopic", Of::MaxConsumers, "max_consumers_per_topic", limit!("maxConsumersPerTopic")),
+    policy(
+        "maxConsumersPerSubscription",
+        Of::MaxConsumers,
+        "max_consumers_per_subscription",
+        limit!("maxConsumersPerSubscription"),
+    ),
     Policy {
         missing: NO_POLICIES,
-        ..policy("maxSubscriptionsPerTopic", "max_subscriptions_per_topic", limit!("maxSubscriptionsPerTopic"))
+        ..policy(
+            "maxSubscriptionsPerTopic",
+            Of::MaxSubscriptions,
+            "max_subscriptions_per_topic",
+            limit!("maxSubscriptionsPerTopic"),
+        )
     },
     Policy {
         missing: NO_POLICIES,
         unset: Unset::Number(0),
-        ..policy("maxTopicsPerNamespace", "max_topics_per_namespace", limit!("maxTopicsPerNamespace"))
+        ..policy("maxTopicsPerNamespace", Of::MaxTopics, "max_topics_per_namespace", limit!("maxTopicsPerNamespace"))
     },
     policy(
         "maxUnackedMessagesPerConsumer",
+        Of::MaxUnacked,
         "max_unacked_messages_per_consumer",
         limit!("maxUnackedMessagesPerConsumer"),
     ),
     policy(
         "maxUnackedMessagesPerSubscription",
+        Of::MaxUnacked,
         "max_unacked_messages_per_subscription",
         limit!("maxUnackedMessagesPerSubscription"),
     ),
-    policy("autoTopicCreation", "autoTopicCreationOverride", values::auto_topic_creation),
-    policy("autoSubscriptionCreation", "autoSubscriptionCreationOverride", values::auto_subscription_creation),
+    Policy {
+        verb: Verb::Put,
+        ..policy("compactionThreshold", Of::Compaction, "compaction_threshold", |body| {
+            values::bytes_from_0(body, "compactionThreshold must be 0 or more")
+        })
+    },
+    policy("autoTopicCreation", Of::AutoTopicCreation, "autoTopicCreationOverride", values::auto_topic_creation),
+    policy(
+        "autoSubscriptionCreation",
+        Of::AutoSubscriptionCreation,
+        "autoSubscriptionCreationOverride",
+        values::auto_subscription_creation,
+    ),
     Policy {
         removable: false,
         unset: Unset::Flag(false),
-        ..policy("encryptionRequired", "encryption_required", values::flag)
+        ..policy("encryptionRequired", Of::Encryption, "encryption_required", values::flag)
     },
     Policy {
         unset: Unset::EmptyList,
-        ..policy("subscriptionTypesEnabled", "subscription_types_enabled", values::subscription_types)
+        ..policy(
+            "subscriptionTypesEnabled",
+            Of::SubscriptionAuthMode,
+            "subscription_types_enabled",
+            values::subscription_types,
+        )
     },
-    Policy { verb: Verb::Put, unset: Unset::EmptyMap, ..policy("properties", "properties", values::properties) },
     // Nobody has rights to be given or taken while there is no authorization: kept and shown, as in the original then.
     Policy {
         removable: false,
         unset: Unset::Word("None"),
-        ..policy("subscriptionAuthMode", "subscription_auth_mode", |body| {
+        ..policy("subscriptionAuthMode", Of::SubscriptionAuthMode, "subscription_auth_mode", |body| {
             values::one_of(body, &["None", "Prefix"], "None")
         })
     },
@@ -142,75 +176,117 @@ pub(super) const POLICIES: &[Policy] = &[
     Policy {
         removable: false,
         unset: Unset::Flag(true),
-        ..policy("isAllowAutoUpdateSchema", "is_allow_auto_update_schema", values::flag)
+        ..policy(
+            "isAllowAutoUpdateSchema",
+            Of::SchemaCompatibilityStrategy,
+            "is_allow_auto_update_schema",
+            values::flag,
+        )
     },
     Policy {
         removable: false,
         unset: Unset::Flag(false),
-        ..policy("schemaValidationEnforced", "schema_validation_enforced", values::flag)
+        ..policy(
+            "schemaValidationEnforced",
+            Of::SchemaCompatibilityStrategy,
+            "schema_validation_enforced",
+            values::flag,
+        )
     },
     Policy {
         verb: Verb::Put,
         removable: false,
         unset: Unset::Word("UNDEFINED"),
-        ..policy("schemaCompatibilityStrategy", "schema_compatibility_strategy", |body| {
-            values::one_of(body, values::SCHEMA_STRATEGIES, "UNDEFINED")
-        })
+        ..policy(
+            "schemaCompatibilityStrategy",
+            Of::SchemaCompatibilityStrategy,
+            "schema_compatibility_strategy",
+            |body| values::one_of(body, values::SCHEMA_STRATEGIES, "UNDEFINED"),
+        )
     },
-    // No filter can be installed, so every name is unknown.
-    policy("entryFilters", "entryFilters", |body| match body {
-        None => Ok(None),
-        Some(filters) => {
-            let names = filters.get("entryFilterNames").and_then(Value::as_str).unwrap_or_default();
-            let first = names.split(',').next().unwrap_or_default();
-            Err(Refusal::new(StatusCode::BAD_REQUEST, format!("Entry filter '{first}' not found")))
-        }
-    }),
-    // Nothing acts on those below.
-    Policy { place: Place::OfCluster("topicDispatchRate"), ..policy("dispatchRate", "", not_yet) },
-    Policy { place: Place::OfCluster("subscriptionDispatchRate"), ..policy("subscriptionDispatchRate", "", not_yet) },
-    Policy { place: Place::OfCluster("replicatorDispatchRate"), ..policy("replicatorDispatchRate", "", not_yet) },
-    Policy { place: Place::OfCluster("publishMaxMessageRate"), ..policy("publishRate", "", not_yet) },
-    Policy { place: Place::OfCluster("clusterSubscribeRate"), ..policy("subscribeRate", "", not_yet) },
-    policy("delayedDelivery", "delayed_delivery_policies", not_yet),
-    Policy { verb: Verb::Put, ..policy("compactionThreshold", "compaction_threshold", not_yet) },
+    policy("entryFilters", Of::EntryFilters, "entryFilters", values::entry_filters),
+    Policy {
+        write: Right::SuperUser,
+        ..policy("delayedDelivery", Of::DelayedDelivery, "delayed_delivery_policies", values::delayed_delivery)
+    },
+    // They say when to move old entries elsewhere, and there is nowhere to move them: kept and shown, as in the original without a
+    // driver for it.
     Policy {
         verb: Verb::Put,
         removable: false,
         unset: Unset::Number(-1),
-        ..policy("offloadThreshold", "offload_threshold", values::off)
+        ..policy("offloadThreshold", Of::Offload, "offload_threshold", values::any_number)
     },
     Policy {
         verb: Verb::PutOk,
         removable: false,
         unset: Unset::Number(-1),
-        ..policy("offloadThresholdInSeconds", "offload_threshold_in_seconds", values::off)
+        ..policy("offloadThresholdInSeconds", Of::Offload, "offload_threshold_in_seconds", values::any_number)
     },
-    Policy { verb: Verb::Put, ..policy("offloadDeletionLagMs", "offload_deletion_lag_ms", not_yet) },
-    Policy { removable: false, ..policy("offloadPolicies", "offload_policies", not_yet) },
+    Policy {
+        verb: Verb::Put,
+        ..policy("offloadDeletionLagMs", Of::Offload, "offload_deletion_lag_ms", values::any_number)
+    },
+    Policy {
+        place: Place::OfCluster("publishMaxMessageRate"),
+        ..policy("publishRate", Of::Rate, "", values::publish_rate)
+    },
+    Policy {
+        place: Place::OfCluster("topicDispatchRate"),
+        ..policy("dispatchRate", Of::Rate, "", values::dispatch_rate)
+    },
+    Policy {
+        place: Place::OfCluster("subscriptionDispatchRate"),
+        ..policy("subscriptionDispatchRate", Of::Rate, "", values::dispatch_rate)
+    },
+    Policy {
+        place: Place::OfCluster("clusterSubscribeRate"),
+        ..policy("subscribeRate", Of::Rate, "", values::subscribe_rate)
+    },
+    // For replicators, of which there are none yet.
+    Policy {
+        place: Place::OfCluster("replicatorDispatchRate"),
+        ..policy("replicatorDispatchRate", Of::ReplicationRate, "", values::dispatch_rate)
+    },
+    // Nothing acts on those below.
+    Policy {
+        removable: false,
+        ..policy("offloadPolicies", Of::Offload, "offload_policies", |_| Err(Refusal::not_yet(crate::absent::TIERS)))
+    },
     Policy {
         unset: Unset::Flag(false),
-        ..policy("dispatcherPauseOnAckStatePersistent", "dispatcherPauseOnAckStatePersistentEnabled", not_yet)
+        ..policy(
+            "dispatcherPauseOnAckStatePersistent",
+            Of::DispatcherPause,
+            "dispatcherPauseOnAckStatePersistentEnabled",
+            // Our cursors store any number of gaps, so only brokers of the original ever have to pause.
+            |_| Ok(Some(Value::Bool(true))),
+        )
     },
     Policy {
         verb: Verb::Put,
         removable: false,
         unset: Unset::NoContent,
-        ..policy("schemaAutoUpdateCompatibilityStrategy", "schema_auto_update_compatibility_strategy", |body| {
-            let known = &[
-                "AutoUpdateDisabled",
-                "Backward",
-                "Forward",
-                "Full",
-                "AlwaysCompatible",
-                "BackwardTransitive",
-                "ForwardTransitive",
-                "FullTransitive",
-            ];
-            match body {
-                Some(Value::String(text)) if known.contains(&text.as_str()) => Ok(Some(json!(text))),
-                _ => Ok(None),
-            }
-        })
+        ..policy(
+            "schemaAutoUpdateCompatibilityStrategy",
+            Of::SchemaCompatibilityStrategy,
+            "schema_auto_update_compatibility_strategy",
+            |body| {
+                let known = &[
+                    "AutoUpdateDisabled",
+                    "Backward",
+                    "Forward",
+                    "Full",
+                    "AlwaysCompatible",
+                    "BackwardTransitive",
+                    "ForwardTransitive",
+                    "FullTransitive",
+                ];
+                match body {
+                    Some(Value::String(text)) if known.contains(&text.as_str()) => Ok(Some(json!(text))),
+                    _ => Ok(None),
+                }
+            },
+        )
     },
 ];

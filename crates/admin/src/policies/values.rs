@@ -5,17 +5,18 @@ use broker::door::{
     AutoSubscriptionCreationOverride, AutoTopicCreationOverride, InactiveTopicPolicies, PersistencePolicies,
     RetentionPolicies,
 };
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::Admin;
 use crate::reply::Refusal;
 use crate::request::whole_number;
 
 type Accepted = Result<Option<Value>, Refusal>;
 
 /// `UNDEFINED` stands for whatever the broker's default is.
-pub(super) const SCHEMA_STRATEGIES: &[&str] = &[
+pub(crate) const SCHEMA_STRATEGIES: &[&str] = &[
     "UNDEFINED",
     "ALWAYS_INCOMPATIBLE",
     "ALWAYS_COMPATIBLE",
@@ -47,22 +48,109 @@ fn number(body: Option<Value>) -> Result<i64, Refusal> {
 }
 
 /// 412 with `refusal` for a negative number.
-pub(super) fn number_from_0(body: Option<Value>, refusal: &str) -> Accepted {
+pub(crate) fn number_from_0(body: Option<Value>, refusal: &str) -> Accepted {
     match number(body)? {
         negative if negative < 0 => Err(Refusal::precondition(refusal)),
         number => Ok(Some(json!(number))),
     }
 }
 
-/// -1 switches off what this version cannot do anyway.
-pub(super) fn off(body: Option<Value>) -> Accepted {
-    match number(body)? {
-        -1 => Ok(Some(json!(-1))),
-        _ => Err(Refusal::not_yet("offloading is")),
+/// Any whole number, or none.
+pub(crate) fn any_number(body: Option<Value>) -> Accepted {
+    let Some(value) = body else { return Err(bad("The request entity cannot be empty.")) };
+    let number = whole_number(&value).ok_or_else(|| Refusal::malformed(format!("`{value}` is not a whole number")))?;
+    Ok(Some(json!(number)))
+}
+
+/// The same for numbers of 64 bits.
+pub(crate) fn bytes_from_0(body: Option<Value>, refusal: &str) -> Accepted {
+    let Some(value) = body else { return Err(bad("The request entity cannot be empty.")) };
+    match whole_number(&value) {
+        None => Err(Refusal::malformed(format!("`{value}` is not a whole number of 64 bits"))),
+        Some(negative) if negative < 0 => Err(Refusal::precondition(refusal)),
+        Some(number) => Ok(Some(json!(number))),
     }
 }
 
-pub(super) fn flag(body: Option<Value>) -> Accepted {
+/// What offload policies of topics consist of.
+const OFFLOAD_FIELDS: &[&str] = &[
+    "fileSystemProfilePath",
+    "fileSystemURI",
+    "gcsManagedLedgerOffloadBucket",
+    "gcsManagedLedgerOffloadMaxBlockSizeInBytes",
+    "gcsManagedLedgerOffloadReadBufferSizeInBytes",
+    "gcsManagedLedgerOffloadRegion",
+    "gcsManagedLedgerOffloadServiceAccountKeyFile",
+    "managedLedgerExtraConfigurations",
+    "managedLedgerOffloadBucket",
+    "managedLedgerOffloadDeletionLagInMillis",
+    "managedLedgerOffloadDriver",
+    "managedLedgerOffloadMaxBlockSizeInBytes",
+    "managedLedgerOffloadMaxThreads",
+    "managedLedgerOffloadPrefetchRounds",
+    "managedLedgerOffloadReadBufferSizeInBytes",
+    "managedLedgerOffloadRegion",
+    "managedLedgerOffloadServiceEndpoint",
+    "managedLedgerOffloadThresholdInBytes",
+    "managedLedgerOffloadThresholdInSeconds",
+    "managedLedgerOffloadedReadPriority",
+    "offloadersDirectory",
+    "s3ManagedLedgerOffloadBucket",
+    "s3ManagedLedgerOffloadCredentialId",
+    "s3ManagedLedgerOffloadCredentialSecret",
+    "s3ManagedLedgerOffloadMaxBlockSizeInBytes",
+    "s3ManagedLedgerOffloadReadBufferSizeInBytes",
+    "s3ManagedLedgerOffloadRegion",
+    "s3ManagedLedgerOffloadRole",
+    "s3ManagedLedgerOffloadRoleSessionName",
+    "s3ManagedLedgerOffloadServiceEndpoint",
+];
+
+/// Kept and shown, as the original does where it has no driver to follow them: nothing is offloaded. Names that nobody knows are ignored.
+pub(crate) fn offload_policies(body: Option<Value>) -> Accepted {
+    let Some(mut given) = read::<serde_json::Map<String, Value>>(body)? else { return Ok(None) };
+    given.retain(|name, value| OFFLOAD_FIELDS.contains(&name.as_str()) && !value.is_null());
+    tracing::warn!(
+        "offload policies of a topic are kept, but nothing is moved to tiered storage: that is not supported yet"
+    );
+    Ok(Some(Value::Object(given)))
+}
+
+/// An object of numbers and flags: what is left out is as in `defaults`, and names that are not there are ignored.
+fn rate(body: Option<Value>, defaults: &Value) -> Accepted {
+    let Some(given) = read::<serde_json::Map<String, Value>>(body)? else { return Ok(None) };
+    let mut rate = defaults.clone();
+    for (name, value) in rate.as_object_mut().into_iter().flatten() {
+        let Some(given) = given.get(name).filter(|given| !given.is_null()) else { continue };
+        *value = match value {
+            Value::Bool(_) => flag(Some(given.clone()))?.unwrap_or_default(),
+            // Bytes have 64 bits, all else 32.
+            _ if name.ends_with("Byte") => any_number(Some(given.clone()))?.unwrap_or_default(),
+            _ => json!(number(Some(given.clone()))?),
+        };
+    }
+    Ok(Some(rate))
+}
+
+pub(crate) fn publish_rate(body: Option<Value>) -> Accepted {
+    rate(body, &json!({ "publishThrottlingRateInMsg": -1, "publishThrottlingRateInByte": -1 }))
+}
+
+pub(crate) fn dispatch_rate(body: Option<Value>) -> Accepted {
+    let defaults = json!({
+        "dispatchThrottlingRateInMsg": 0,
+        "dispatchThrottlingRateInByte": 0,
+        "relativeToPublishRate": false,
+        "ratePeriodInSecond": 0,
+    });
+    rate(body, &defaults)
+}
+
+pub(crate) fn subscribe_rate(body: Option<Value>) -> Accepted {
+    rate(body, &json!({ "subscribeThrottlingRatePerConsumer": -1, "ratePeriodInSecond": 30 }))
+}
+
+pub(crate) fn flag(body: Option<Value>) -> Accepted {
     match body {
         None => Err(bad("The request entity cannot be empty.")),
         Some(Value::Bool(flag)) => Ok(Some(json!(flag))),
@@ -73,7 +161,7 @@ pub(super) fn flag(body: Option<Value>) -> Accepted {
 }
 
 /// One of the `known` names; another name counts as `otherwise`, as in the original.
-pub(super) fn one_of(body: Option<Value>, known: &[&str], otherwise: &str) -> Accepted {
+pub(crate) fn one_of(body: Option<Value>, known: &[&str], otherwise: &str) -> Accepted {
     match body {
         Some(Value::String(text)) if known.contains(&text.as_str()) => Ok(Some(json!(text))),
         None | Some(Value::String(_)) => Ok(Some(json!(otherwise))),
@@ -81,20 +169,20 @@ pub(super) fn one_of(body: Option<Value>, known: &[&str], otherwise: &str) -> Ac
     }
 }
 
-pub(super) fn retention(body: Option<Value>) -> Accepted {
+pub(crate) fn retention(body: Option<Value>) -> Accepted {
     let Some(retention) = read::<RetentionPolicies>(body)? else { return Ok(None) };
     check_retention(&retention)?;
     stored(&retention)
 }
 
-pub(super) fn inactive_topics(body: Option<Value>) -> Accepted {
+pub(crate) fn inactive_topics(body: Option<Value>) -> Accepted {
     match read::<InactiveTopicPolicies>(body)? {
         Some(policies) => stored(&policies),
         None => Ok(None),
     }
 }
 
-pub(super) fn check_retention(retention: &RetentionPolicies) -> Result<(), Refusal> {
+pub(crate) fn check_retention(retention: &RetentionPolicies) -> Result<(), Refusal> {
     let (minutes, size) = (retention.retention_time_in_minutes, retention.retention_size_in_mb);
     if minutes < -1 {
         return Err(bad("Invalid retention policy: time limit must be >= -1"));
@@ -113,7 +201,7 @@ pub(super) fn check_retention(retention: &RetentionPolicies) -> Result<(), Refus
     Ok(())
 }
 
-pub(super) fn persistence(body: Option<Value>) -> Accepted {
+pub(crate) fn persistence(body: Option<Value>) -> Accepted {
     let Some(persistence) = read::<PersistencePolicies>(body)? else {
         return Err(bad("persistence policies should not be null"));
     };
@@ -121,7 +209,19 @@ pub(super) fn persistence(body: Option<Value>) -> Accepted {
     stored(&persistence)
 }
 
-pub(super) fn check_persistence(persistence: &PersistencePolicies) -> Result<(), Refusal> {
+/// Refuses what the cluster has no bookies for, unless it is in force already.
+pub(crate) fn check_bookies(
+    admin: &Admin,
+    before: Option<&PersistencePolicies>,
+    changed: Option<&PersistencePolicies>,
+) -> Result<(), Refusal> {
+    match changed {
+        Some(changed) if before != Some(changed) => Ok(admin.broker.check_persistence(changed)?),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn check_persistence(persistence: &PersistencePolicies) -> Result<(), Refusal> {
     let PersistencePolicies { bookkeeper_ensemble: ensemble, bookkeeper_write_quorum: write, .. } = *persistence;
     let ack = persistence.bookkeeper_ack_quorum;
     let range = 1..=5;
@@ -132,24 +232,23 @@ pub(super) fn check_persistence(persistence: &PersistencePolicies) -> Result<(),
     if ensemble < write || write < ack {
         return Err(bad(format!("Bookkeeper Ensemble ({ensemble}) >= WriteQuorum ({write}) >= AckQuorum ({ack})")));
     }
-    if ensemble > 1 {
-        return Err(Refusal::not_yet("this node is its only bookie: more than one bookie for a ledger is"));
-    }
     Ok(())
 }
 
-pub(super) fn auto_topic_creation(body: Option<Value>) -> Accepted {
+pub(crate) fn auto_topic_creation(body: Option<Value>) -> Accepted {
+    // What is stored reads a negative number as none.
+    let partitions = body.as_ref().and_then(|body| body["defaultNumPartitions"].as_i64());
     let Some(policy) = read::<AutoTopicCreationOverride>(body)? else { return Ok(None) };
     let wrong = |detail: String| {
         let reason = format!("Invalid configuration for autoTopicCreationOverride. the detail is {detail}");
         Err(Refusal::precondition(reason))
     };
     if policy.allow_auto_topic_creation {
-        match (policy.topic_type.as_deref(), policy.default_num_partitions) {
+        match (policy.topic_type.as_deref(), partitions) {
             (Some("partitioned"), None) => {
                 return wrong("[defaultNumPartitions] cannot be null when the type is partitioned.".to_owned());
             }
-            (Some("partitioned"), Some(0)) => {
+            (Some("partitioned"), Some(..=0)) => {
                 return wrong("[defaultNumPartitions] cannot be less than 1 for partition type.".to_owned());
             }
             (Some("non-partitioned"), Some(_)) => {
@@ -163,22 +262,46 @@ pub(super) fn auto_topic_creation(body: Option<Value>) -> Accepted {
     stored(&policy)
 }
 
-pub(super) fn auto_subscription_creation(body: Option<Value>) -> Accepted {
+pub(crate) fn auto_subscription_creation(body: Option<Value>) -> Accepted {
     match read::<AutoSubscriptionCreationOverride>(body)? {
         Some(policy) => stored(&policy),
         None => Ok(None),
     }
 }
 
-pub(super) fn subscription_types(body: Option<Value>) -> Accepted {
+/// Both delays are in milliseconds; 0: as the broker is set, or no limit.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct DelayedDelivery {
+    active: bool,
+    tick_time: i64,
+    max_delivery_delay_in_millis: i64,
+}
+
+pub(crate) fn delayed_delivery(body: Option<Value>) -> Accepted {
+    let Some(policies) = read::<DelayedDelivery>(body)? else { return Ok(None) };
+    if policies.active && policies.tick_time <= 0 {
+        return Err(Refusal::precondition("Tick time must be greater than 0"));
+    }
+    stored(&policies)
+}
+
+/// No filter can be installed, so every name is unknown.
+pub(crate) fn entry_filters(body: Option<Value>) -> Accepted {
+    let Some(filters) = body else { return Ok(None) };
+    let names = filters.get("entryFilterNames").and_then(Value::as_str).unwrap_or_default();
+    let first = names.split(',').next().unwrap_or_default();
+    Err(bad(format!("Entry filter '{first}' not found")))
+}
+
+pub(crate) fn names(body: Option<Value>) -> Result<Vec<String>, Refusal> {
+    Ok(read(body)?.unwrap_or_default())
+}
+
+pub(crate) fn subscription_types(body: Option<Value>) -> Accepted {
     let types = read::<Vec<String>>(body)?.unwrap_or_default();
     match types.iter().find(|name| !["Exclusive", "Shared", "Failover", "Key_Shared"].contains(&name.as_str())) {
         Some(unknown) => Err(Refusal::malformed(format!("`{unknown}` is not a subscription type"))),
         None => stored(&types),
     }
-}
-
-pub(super) fn properties(body: Option<Value>) -> Accepted {
-    let properties = read::<std::collections::BTreeMap<String, String>>(body)?;
-    stored(&properties.unwrap_or_default())
 }

@@ -110,18 +110,28 @@ pub(crate) fn check(policies: &Policies, own_cluster: &str) -> Result<(), Refusa
     if let Some(persistence) = &policies.persistence {
         values::check_persistence(persistence)?;
     }
+    if policies.compaction_threshold.is_some_and(|bytes| bytes < 0) {
+        return Err(Refusal::precondition("compactionThreshold must be 0 or more"));
+    }
     match policies.rest.iter().find(|(policy, value)| !is_without_effect(policy, value, own_cluster)) {
         None => Ok(()),
         Some((policy, _)) => Err(Refusal::not_yet(format!("policy `{policy}` is"))),
     }
 }
 
-/// Whether leaving the policy out would mean the same, or as much as in the original.
+/// Whether the policy is in force, or leaving it out would mean as much.
 fn is_without_effect(policy: &str, value: &Value, own_cluster: &str) -> bool {
     match policy {
         // Labels of the user.
         "properties" => true,
-        // There is no authorization that would ask for them; the original keeps and shows them then, too.
+        "delayed_delivery_policies" | "dispatcherPauseOnAckStatePersistentEnabled" => true,
+        // Of clusters that are not this one they limit nothing.
+        "resource_group_name"
+        | "topicDispatchRate"
+        | "clusterDispatchRate"
+        | "subscriptionDispatchRate"
+        | "publishMaxMessageRate"
+        | "clusterSubscribeRate" => true,
         "auth_policies" | "subscription_auth_mode" => true,
         // Read with every schema. The original has given up the second in favour of the first.
         "schema_compatibility_strategy"
@@ -129,7 +139,8 @@ fn is_without_effect(policy: &str, value: &Value, own_cluster: &str) -> bool {
         | "is_allow_auto_update_schema"
         | "schema_validation_enforced" => true,
         "allowed_clusters" => value.as_array().is_some_and(|all| all.iter().all(|cluster| cluster == own_cluster)),
-        "offload_threshold" | "offload_threshold_in_seconds" => value == -1,
+        // There is nowhere to offload to; the original keeps and shows them then, too.
+        "offload_threshold" | "offload_threshold_in_seconds" | "offload_deletion_lag_ms" => true,
         _ => is_empty(value),
     }
 }
@@ -186,9 +197,16 @@ mod tests {
             r#"{"backlog_quota_map":{"destination_storage":{"limitSize":10,"limitTime":-1,"policy":"producer_exception"}}}"#,
             "fine",
         );
+        check(r#"{"topicDispatchRate":{"here":{"dispatchThrottlingRateInMsg":5}},"resource_group_name":"g"}"#, "fine");
+        check(
+            r#"{"replicatorDispatchRate":{"here":{"dispatchThrottlingRateInMsg":5}}}"#,
+            &unsupported("replicatorDispatchRate"),
+        );
         check(r#"{"deduplicationEnabled":true,"deduplicationSnapshotIntervalSeconds":5}"#, "fine");
-        check(r#"{"compaction_threshold":5}"#, &unsupported("compaction_threshold"));
-        check(r#"{"offload_threshold":0}"#, &unsupported("offload_threshold"));
+        check(r#"{"compaction_threshold":5}"#, "fine");
+        check(r#"{"compaction_threshold":-5}"#, "412 compactionThreshold must be 0 or more");
+        check(r#"{"offload_threshold":0,"offload_deletion_lag_ms":5}"#, "fine");
+        check(r#"{"dispatcherPauseOnAckStatePersistentEnabled":true}"#, "fine");
         check(
             r#"{"replication_clusters":["here","there"]}"#,
             "501 geo-replication is not supported yet: `replication_clusters` may hold `here` only",

@@ -11,7 +11,7 @@ fn versions_come_and_go() {
         let t = "/admin/v2/schemas/public/default/t";
         let table = r#"
             GET {t}/schema => 404 reason: Schema not found
-            GET {t}/schemas => 404 reason: Schema not found
+            GET {t}/schemas => 200 {"getSchemaResponses":[]}
             DELETE {t}/schema => 404 reason: Schema not found
             POST {t}/schema {"type":"NOPE"} => 500
             POST {t}/schema => 400
@@ -31,13 +31,15 @@ fn versions_come_and_go() {
             GET {t}/metadata => 200 {"index":[{"entryId":0,"ledgerId":*
             DELETE {t}/schema => 200 {"version":1}
             GET {t}/schema => 404 reason: Schema not found
+            GET {t}/schema/0 => 404 reason: Schema not found
+            GET {t}/schemas => 200 {"getSchemaResponses":[]}
             DELETE {t}/schema => 404 reason: Schema not found
             PUT /admin/v2/namespaces/public/default/schemaCompatibilityStrategy "BACKWARD" => 204
             POST {t}/schema {"type":"AVRO","schema":"\"int\""} => 200 {"version":{"version":2}}
             POST {t}/schema {"type":"AVRO","schema":"\"long\""} => 200 {"version":{"version":3}}
             POST {t}/compatibility {"type":"AVRO","schema":"\"int\""} => 200 {"compatibility":false,"schemaCompatibilityStrategy":"BACKWARD"}
             DELETE {t}/schema?force=true => 200 {"version":3}
-            GET {t}/schemas => 404 reason: Schema not found
+            GET {t}/schemas => 200 {"getSchemaResponses":[]}
             POST /admin/v2/schemas/public/nope/t/schema {"type":"STRING","schema":""} => 404
         "#;
         stage.check(&table.replace("{t}", t)).await;

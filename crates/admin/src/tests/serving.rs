@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use broker::{BrokerConfig, Listener};
+use broker::{BrokerConfig, Changes, ChangingSettings, Listener};
+use ledger::placement::{RACKS_PATH, RackMap};
+use metadata::{Expected, MetadataStore};
 
 use super::stage::on_stage;
 use crate::Settings;
@@ -60,6 +62,73 @@ fn brokers_and_lookup() {
 }
 
 #[test]
+fn settings_change_while_brokers_run() {
+    let settings = Settings { runtime: vec![("maxTenants", "0".to_owned())], ..Settings::default() };
+    on_stage(BrokerConfig::default(), settings, async |stage| {
+        let configure = |changes: &Changes| {
+            let number = |text: &String| text.parse().map_err(|_| format!("`{text}` is not a number"));
+            let max_tenants = changes.get("maxTenants").map(number).transpose()?;
+            Ok(BrokerConfig { max_tenants, ..BrokerConfig::default() })
+        };
+        // A broker of the original was here before, and takes what no broker can act on.
+        let before = r#"{"maxTenants":"many","loadBalancerSheddingEnabled":"false"}"#;
+        stage.store.put("/admin/configuration", before.into(), Expected::Any).await.unwrap();
+        let changing = ChangingSettings { keys: &["maxTenants"], configure: Box::new(configure) };
+        stage.admin.broker.follow_settings(changing).await.unwrap();
+        let tenant = r#"{"allowedClusters":["standalone"]}"#;
+        let table = r#"
+            GET {c} => 200 ["maxTenants"]
+            GET {c}/values => 200 {"loadBalancerSheddingEnabled":"false","maxTenants":"many"}
+            GET {c}/runtime => 200 {"maxTenants":"0"}
+            PUT /admin/v2/tenants/a {tenant} => 204
+            POST {c}/maxTenants/x => 412 reason: `x` is not a number
+            POST {c}/maxTenants/3 => 200
+            GET {c}/runtime => 200 {"maxTenants":"3"}
+            GET {c}/values => 200 {"loadBalancerSheddingEnabled":"false","maxTenants":"3"}
+            PUT /admin/v2/tenants/b {tenant} => 412 reason: Exceed the maximum number of tenants
+            POST {c}/clusterName/x => 412 reason: Can't update non-dynamic configuration
+            DELETE {c}/clusterName => 412 reason: Can't delete non-dynamic configuration
+            DELETE {c}/maxTenants => 200
+            PUT /admin/v2/tenants/b {tenant} => 204
+        "#;
+        let table = table.replace("{c}", "/admin/v2/brokers/configuration");
+        stage.check(&table.replace("{tenant}", tenant)).await;
+        // Another broker changes it.
+        stage.store.put("/admin/configuration", r#"{"maxTenants":"4"}"#.into(), Expected::Any).await.unwrap();
+        while stage.admin.broker.settings().max_tenants != Some(4) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        stage.check(&format!("PUT /admin/v2/tenants/c {tenant} => 412")).await;
+    });
+}
+
+#[test]
+fn racks_of_bookies() {
+    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+        let table = r#"
+            GET {r} => 200 {}
+            POST {r}/b:1 {"rack":"/r1","hostname":"h"} => 412 reason: Bookie 'group' parameters is missing
+            POST {r}/b:1?group=default => 400
+            POST {r}/b:1?group=default {"rack":"/r1","hostname":"h"} => 204
+            POST {r}/b:2?group=default {"rack":"/r2","more":1} => 204
+            POST {r}/b:3?group=default {} => 204
+            GET {r} => 200 {"default":{"b:1":{"rack":"/r1","hostname":"h"},"b:2":{"rack":"/r2"},"b:3":{}}}
+            GET {r}/b:2 => 200 {"rack":"/r2"}
+            POST {r}/b:2?group=other {"rack":"/r3"} => 204
+            GET {r} => 200 {"default":{"b:1":{"rack":"/r1","hostname":"h"},"b:3":{}},"other":{"b:2":{"rack":"/r3"}}}
+            DELETE {r}/b:2 => 204
+            DELETE {r}/b:2 => 404 reason: Bookie rack placement configuration not found: b:2
+            GET {r} => 200 {"default":{"b:1":{"rack":"/r1","hostname":"h"},"b:3":{}}}
+        "#;
+        stage.check(&table.replace("{r}", "/admin/v2/bookies/racks-info")).await;
+        // Placement reads the same.
+        let node = stage.store.get(RACKS_PATH).await.unwrap().unwrap().value;
+        let racks = RackMap::parse(&node).unwrap();
+        assert_eq!(racks.of(&"b:1".into()).map(|at| at.rack()), Some("/r1"));
+    });
+}
+
+#[test]
 fn a_broker_without_metadata_is_not_healthy() {
     on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
         let health = "GET /admin/v2/brokers/health";
@@ -99,12 +168,26 @@ fn what_is_not_there() {
             GET /admin/v2/persistent/public/default/t/compaction => 404 reason: Topic persistent://public/default/t not found
             PUT /admin/v2/persistent/public/default/t => 204
             GET /admin/v2/persistent/public/default/t/compaction => 200 {"lastError":"","status":"NOT_RUN"}
-            PUT /admin/v2/persistent/public/default/t/compaction => 501
+            GET /admin/v2/non-persistent/public/default/t/compaction => 500
             GET /admin/v2/persistent/public/default/t/offload => 200
             GET /admin/v2/resourcegroups => 200 []
             GET /admin/v2/resourcegroups/g => 404 reason: ResourceGroup does not exist
-            GET /admin/v2/persistent/public/default/t/retention => 405 reason: Topic level policies is disabled, to enable the topic level policy and retry.
-            POST /admin/v2/non-persistent/public/default/t/s/dispatchRate {} => 405 reason: Topic level policies is disabled, to enable the topic level policy and retry.
+            DELETE /admin/v2/resourcegroups/g => 404 reason: ResourceGroup does not exist
+            PUT /admin/v2/resourcegroups/g => 400
+            PUT /admin/v2/resourcegroups/g {"publishRateInMsgs":100} => 204
+            GET /admin/v2/resourcegroups/g => 200 {"publishRateInMsgs":100,"publishRateInBytes":-1,"dispatchRateInMsgs":-1,"dispatchRateInBytes":-1}
+            PUT /admin/v2/resourcegroups/g {"publishRateInMsgs":-1,"dispatchRateInBytes":5000} => 204
+            GET /admin/v2/resourcegroups/g => 200 {"publishRateInMsgs":100,"publishRateInBytes":-1,"dispatchRateInMsgs":-1,"dispatchRateInBytes":5000}
+            GET /admin/v2/resourcegroups => 200 ["g"]
+            GET /admin/v2/namespaces/public/default/resourcegroup => 200
+            POST /admin/v2/namespaces/public/default/resourcegroup/none => 412 reason: ResourceGroup does not exist
+            POST /admin/v2/namespaces/public/none/resourcegroup/g => 404 reason: Namespace does not exist
+            POST /admin/v2/namespaces/public/default/resourcegroup/g => 204
+            GET /admin/v2/namespaces/public/default/resourcegroup => 200 "g"
+            DELETE /admin/v2/resourcegroups/g => 412 reason: ResourceGroup is in use
+            DELETE /admin/v2/namespaces/public/default/resourcegroup => 204
+            DELETE /admin/v2/resourcegroups/g => 204
+            GET /admin/v2/resourcegroups => 200 []
         "#;
         stage.check(table).await;
     });

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::header;
+use axum::response::Response;
 use bookkeeper_proto::{
     AddDone, AddOp, AddSink, BookieError, BookieId, DigestType, EntryHeader, EntryId, Fenced, LedgerId, MasterKey,
 };
@@ -20,7 +21,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tower::ServiceExt;
 
-use crate::{Admin, Settings, service};
+use crate::{Admin, Limits, Listener, Settings, service};
 
 pub(super) struct Stage {
     pub(super) admin: Admin,
@@ -30,11 +31,48 @@ pub(super) struct Stage {
 /// Runs `test` with a fresh broker.
 pub(super) fn on_stage(config: BrokerConfig, settings: Settings, test: impl AsyncFnOnce(Stage)) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-        let memory = Arc::new(MemoryStore::new());
+        let store = MemoryStore::new();
+        ledger::initialize(&store, "instance").await.unwrap();
+        let stage = Stage::open(store, Arc::default(), config, settings).await;
+        let broker = stage.admin.broker.clone();
+        test(stage).await;
+        broker.shutdown().await;
+    });
+}
+
+/// Runs `test` with two brokers of one cluster, which reach each other over HTTP.
+pub(super) fn on_two_stages(test: impl AsyncFnOnce(&Stage, &Stage)) {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let store = MemoryStore::new();
+        ledger::initialize(&store, "instance").await.unwrap();
+        let bookie: Arc<MemoryBookie> = Arc::default();
+        let mut stages = Vec::new();
+        for _ in 0..2 {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let config = BrokerConfig {
+                broker_id: address.to_string(),
+                service_url: format!("pulsar://{address}"),
+                web_service_url: format!("http://{address}"),
+                ..BrokerConfig::default()
+            };
+            let stage = Stage::open(store.connect(), bookie.clone(), config, Settings::default()).await;
+            let listeners = vec![Listener { socket: listener, tls: None }];
+            tokio::spawn(crate::serve(listeners, Limits::default(), stage.admin.clone(), std::future::pending()));
+            stages.push(stage);
+        }
+        test(&stages[0], &stages[1]).await;
+        for stage in stages {
+            stage.admin.broker.shutdown().await;
+        }
+    });
+}
+
+impl Stage {
+    async fn open(store: MemoryStore, bookie: Arc<MemoryBookie>, config: BrokerConfig, settings: Settings) -> Stage {
+        let memory = Arc::new(store);
         let store: Arc<dyn MetadataStore> = memory.clone();
-        ledger::initialize(&*store, "instance").await.unwrap();
-        let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> =
-            vec![("bookie:3181".into(), Arc::new(MemoryBookie::default()))];
+        let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("bookie:3181".into(), bookie)];
         let ledgers = Ledgers::new(store.clone(), bookies, LedgersConfig::default(), StdRng::seed_from_u64(1));
         let context = Context {
             metadata: store,
@@ -45,15 +83,25 @@ pub(super) fn on_stage(config: BrokerConfig, settings: Settings, test: impl Asyn
         };
         let broker = Broker::start(BrokerConfig { shards: Some(1), ..config }, context).await.unwrap();
         let settings = Settings { version: "4.0.1", ..settings };
-        let admin = Admin::new(broker.clone(), settings, Vec::new);
-        test(Stage { admin, store: memory }).await;
-        broker.shutdown().await;
-    });
-}
+        Stage { admin: Admin::new(broker, settings, Vec::new), store: memory }
+    }
 
-impl Stage {
     /// Status and body of the answer to `METHOD path [body]`. A body that begins with `@type ` has that content type.
     pub(super) async fn ask(&self, line: &str) -> (u16, String) {
+        let answer = self.answer(line).await;
+        let status = answer.status().as_u16();
+        let body = to_bytes(answer.into_body(), 16 << 20).await.unwrap();
+        (status, String::from_utf8(body.to_vec()).unwrap())
+    }
+
+    /// Status, and where else the request is to be made.
+    pub(super) async fn asked_at(&self, line: &str) -> (u16, Option<String>) {
+        let answer = self.answer(line).await;
+        let there = answer.headers().get(header::LOCATION).map(|there| there.to_str().unwrap().to_owned());
+        (answer.status().as_u16(), there)
+    }
+
+    async fn answer(&self, line: &str) -> Response {
         let mut parts = line.splitn(3, ' ');
         let (method, path) = (parts.next().unwrap(), parts.next().unwrap());
         let mut request = Request::builder().method(method).uri(path);
@@ -71,10 +119,7 @@ impl Stage {
             }
         };
         let request = request.body(Body::from(body.to_owned())).unwrap();
-        let answer = service(self.admin.clone()).oneshot(request).await.unwrap();
-        let status = answer.status().as_u16();
-        let body = to_bytes(answer.into_body(), 16 << 20).await.unwrap();
-        (status, String::from_utf8(body.to_vec()).unwrap())
+        service(self.admin.clone()).oneshot(request).await.unwrap()
     }
 
     /// One request a line: `METHOD path [body] => status [body]`. Only the status counts where no body is given; `*` at its

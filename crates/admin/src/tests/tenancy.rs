@@ -31,10 +31,10 @@ fn clusters() {
 
             GET /admin/v2/clusters/c1/failureDomains => 200 {}
             GET /admin/v2/clusters/c1/failureDomains/d => 404 reason: Domain d for cluster c1 does not exist
-            POST /admin/v2/clusters/c1/failureDomains/d {"brokers":["b"]} => 501
+            POST /admin/v2/clusters/c1/failureDomains/d {"brokers":["b"]} => 204
             GET /admin/v2/clusters/c1/namespaceIsolationPolicies => 404 reason: NamespaceIsolationPolicies for cluster c1 does not exist
             GET /admin/v2/clusters/none/namespaceIsolationPolicies => 404 reason: Cluster none does not exist.
-            POST /admin/v2/clusters/c1/namespaceIsolationPolicies/p {} => 501
+            POST /admin/v2/clusters/c1/namespaceIsolationPolicies/p {} => 400
 
             DELETE /admin/v2/clusters/c1 => 204
             DELETE /admin/v2/clusters/c1 => 404 reason: Cluster does not exist
@@ -134,9 +134,12 @@ fn namespaces() {
 
 #[test]
 fn where_it_is_allowed_deletion_takes_everything_along() {
-    let settings =
-        Settings { force_delete_namespace_allowed: true, force_delete_tenant_allowed: true, ..Settings::default() };
-    on_stage(BrokerConfig::default(), settings, async |stage| {
+    let config = BrokerConfig {
+        force_delete_namespace_allowed: true,
+        force_delete_tenant_allowed: true,
+        ..BrokerConfig::default()
+    };
+    on_stage(config, Settings::default(), async |stage| {
         let table = r#"
             PUT /admin/v2/tenants/t {"allowedClusters":["standalone"]} => 204
             PUT /admin/v2/namespaces/t/a => 204
@@ -174,7 +177,7 @@ fn policies() {
             GET {n}/persistence => 200 {"bookkeeperAckQuorum":1,"bookkeeperEnsemble":1,"bookkeeperWriteQuorum":1,"managedLedgerMaxMarkDeleteRate":2.0}
             POST {n}/persistence {"bookkeeperEnsemble":1,"bookkeeperWriteQuorum":2,"bookkeeperAckQuorum":1} => 400 reason: Bookkeeper Ensemble (1) >= WriteQuorum (2) >= AckQuorum (1)
             POST {n}/persistence {"bookkeeperEnsemble":1,"bookkeeperWriteQuorum":0,"bookkeeperAckQuorum":1} => 400 reason: Bookkeeper-WriteQuorum must be <= 5 and > 0.
-            POST {n}/persistence {} => 501
+            POST {n}/persistence {} => 412 reason: 2 bookies are needed, and only 1 take entries
             POST {n}/persistence => 400 reason: persistence policies should not be null
 
             GET {n}/messageTTL => 200
@@ -214,6 +217,7 @@ fn policies() {
             GET {n}/autoTopicCreation => 200 {"allowAutoTopicCreation":true,"defaultNumPartitions":3,"topicType":"partitioned"}
             POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"partitioned"} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is [defaultNumPartitions] cannot be null when the type is partitioned.
             POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"partitioned","defaultNumPartitions":0} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is [defaultNumPartitions] cannot be less than 1 for partition type.
+            POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"partitioned","defaultNumPartitions":-1} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is [defaultNumPartitions] cannot be less than 1 for partition type.
             POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"xx","defaultNumPartitions":3} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is Unknown topic type [xx]
             POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"non-partitioned","defaultNumPartitions":3} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is [defaultNumPartitions] is not allowed to be set when the type is non-partition.
             POST {n}/autoTopicCreation {} => 204
@@ -240,6 +244,19 @@ fn policies() {
             PUT {n}/properties {"a":"b"} => 204
             GET {n}/properties => 200 {"a":"b"}
 
+            GET {n}/property/a => 200 b
+            PUT {n}/property/c/d => 204
+            GET {n}/property/c => 200 d
+            PUT {n}/properties {"a":"b"} => 204
+            GET {n}/properties => 200 {"a":"b","c":"d"}
+            DELETE {n}/property/c => 200 d
+            DELETE {n}/property/c => 200
+            GET {n}/property/c => 200
+            GET {n}/resourcegroup => 200
+            GET {n}/antiAffinity => 204
+            POST {n}/antiAffinity "g" => 204
+            GET {n}/persistence/bookieAffinity => 204
+
             GET {n}/schemaCompatibilityStrategy => 200 "UNDEFINED"
             PUT {n}/schemaCompatibilityStrategy "BACKWARD" => 204
             GET {n}/schemaCompatibilityStrategy => 200 "BACKWARD"
@@ -257,13 +274,38 @@ fn policies() {
             POST {n}/allowedClusters ["standalone"] => 200
             GET {n}/allowedClusters => 200 ["standalone"]
 
-            # What nothing acts on is read as not set, and not accepted.
             GET {n}/dispatchRate => 200
-            POST {n}/dispatchRate {"dispatchThrottlingRateInMsg":100} => 501
+            POST {n}/dispatchRate {"dispatchThrottlingRateInMsg":100} => 204
+            GET {n}/dispatchRate => 200 {"dispatchThrottlingRateInByte":0,"dispatchThrottlingRateInMsg":100,"ratePeriodInSecond":0,"relativeToPublishRate":false}
             DELETE {n}/dispatchRate => 204
+            GET {n}/dispatchRate => 200
+            POST {n}/subscriptionDispatchRate {"dispatchThrottlingRateInMsg":-1,"dispatchThrottlingRateInByte":"5000000000","ratePeriodInSecond":2,"relativeToPublishRate":true,"x":1} => 204
+            GET {n}/subscriptionDispatchRate => 200 {"dispatchThrottlingRateInByte":5000000000,"dispatchThrottlingRateInMsg":-1,"ratePeriodInSecond":2,"relativeToPublishRate":true}
+            POST {n}/subscriptionDispatchRate {"dispatchThrottlingRateInMsg":5000000000} => 400
+            POST {n}/publishRate {"publishThrottlingRateInByte":1000} => 204
+            GET {n}/publishRate => 200 {"publishThrottlingRateInByte":1000,"publishThrottlingRateInMsg":-1}
+            POST {n}/publishRate {"publishThrottlingRateInByte":"many"} => 400
+            POST {none}/publishRate {} => 404 reason: Namespace does not exist
+            POST {n}/subscribeRate {"subscribeThrottlingRatePerConsumer":5} => 204
+            GET {n}/subscribeRate => 200 {"ratePeriodInSecond":30,"subscribeThrottlingRatePerConsumer":5}
+            DELETE {n}/subscribeRate => 204
+
+            # What nothing acts on is read as not set, and not accepted.
+            GET {n}/replicatorDispatchRate => 200
+            POST {n}/replicatorDispatchRate {"dispatchThrottlingRateInMsg":100} => 204
+            DELETE {n}/replicatorDispatchRate => 204
             GET {n}/offloadThreshold => 200 -1
             PUT {n}/offloadThreshold -1 => 204
-            PUT {n}/offloadThreshold 1000 => 501
+            PUT {n}/offloadThreshold 5000000000 => 204
+            GET {n}/offloadThreshold => 200 5000000000
+            PUT {n}/offloadThreshold abc => 400
+            PUT {n}/offloadThresholdInSeconds 60 => 200
+            GET {n}/offloadThresholdInSeconds => 200 60
+            GET {n}/offloadDeletionLagMs => 200
+            PUT {n}/offloadDeletionLagMs 1000 => 204
+            GET {n}/offloadDeletionLagMs => 200 1000
+            DELETE {n}/offloadDeletionLagMs => 204
+            GET {n}/offloadDeletionLagMs => 200
             GET {n}/schemaAutoUpdateCompatibilityStrategy => 204
             POST {n}/entryFilters {"entryFilterNames":"a"} => 400 reason: Entry filter 'a' not found
         "#;
@@ -364,7 +406,7 @@ fn shadow_topics_are_refused_however_they_are_asked_for() {
             PUT {t}/shadow/partitions 2 => 204
             PUT {t}/plain {"a":"b"} => 204
             PUT {t}/plain/properties {"PULSAR.SHADOW_SOURCE":"s"} => 501
-            PUT {t}/plain/shadowTopics ["persistent://public/default/shadow"] => 405
+            PUT {t}/plain/shadowTopics ["persistent://public/default/shadow"] => 501
             GET {t}/plain/properties => 200 {"a":"b"}
         "#;
         stage.check(&table.replace("{t}", "/admin/v2/persistent/public/default")).await;

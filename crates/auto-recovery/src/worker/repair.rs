@@ -183,7 +183,13 @@ impl Repairer {
             let positions: Vec<usize> = vacant.iter().map(|(place, _)| place.position).collect();
             let ensemble = &found.metadata.segments[segment].bookies;
             let sites = Sites { policy: &self.policy, racks: &racks };
-            let chosen = sites.successors(quorums, ensemble, &positions, &bookies.0.writable, &mut self.rng);
+            let admitted = sites.admitted(&found.metadata, &bookies.0.writable);
+            let mut chosen = sites.successors(quorums, ensemble, &positions, &admitted, &mut self.rng);
+            if chosen.len() < positions.len() && admitted.len() < bookies.0.writable.len() {
+                // A replica in the wrong place is better than none.
+                tracing::warn!(%ledger, "the groups that a ledger is kept to have too few bookies: looking among all");
+                chosen = sites.successors(quorums, ensemble, &positions, &bookies.0.writable, &mut self.rng);
+            }
             let has_enough = chosen.len() == positions.len();
             let refills = refills.into_iter().map(|(place, _)| (place, bookie_at(&found.metadata, place).clone()));
             let targets: Vec<_> = refills.chain(vacant.into_iter().map(|(place, _)| place).zip(chosen)).collect();

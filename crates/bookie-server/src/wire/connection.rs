@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use ::tls::LargeReads;
 use bookkeeper_proto::AddSink;
 use bookkeeper_proto::wire::{FrameCutter, Output, WireError};
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
@@ -58,6 +59,8 @@ pub(super) enum End {
     Broken(#[from] WireError),
     #[error("the peer sent something in clear after START_TLS")]
     ClearAfterStartTls,
+    #[error("the peer does not switch to TLS; onlySecureClientsAllowed=false lets everybody in without")]
+    Clear,
     #[error("TLS handshake failed")]
     Handshake(#[source] io::Error),
     #[error("others wait for the memory it holds, and it neither sends nor reads")]
@@ -168,7 +171,7 @@ impl Connection {
         match &end {
             End::Broken(_) | End::ClearAfterStartTls => raise(&counts.connections_broken, 1),
             End::Stalled => raise(&counts.connections_stalled, 1),
-            End::Handshake(_) => raise(&counts.tls_failures, 1),
+            End::Handshake(_) | End::Clear => raise(&counts.tls_failures, 1),
             End::ByPeer | End::Lost(_) | End::Stopping => {}
         }
         // What was answered before still goes out, if the socket takes it at once.
@@ -179,7 +182,7 @@ impl Connection {
         .await;
         let cause = std::error::Error::source(&end).map(ToString::to_string);
         match end {
-            End::Broken(_) | End::ClearAfterStartTls | End::Stalled | End::Handshake(_) => {
+            End::Broken(_) | End::ClearAfterStartTls | End::Stalled | End::Handshake(_) | End::Clear => {
                 tracing::warn!(cnx = self.id, reason = %end, cause, "connection closed");
             }
             End::ByPeer | End::Lost(_) | End::Stopping => {
@@ -325,7 +328,7 @@ impl Connection {
         let Stream::Plain(socket) = std::mem::replace(&mut self.stream, Stream::Gone) else {
             return Err(End::ClearAfterStartTls);
         };
-        let accepting = tls.acceptor(self.now.into_std()).accept(socket);
+        let accepting = tls.acceptor().accept(LargeReads::new(socket));
         let accepted = timeout(handshake, accepting).await;
         let stream = accepted.map_err(io::Error::from).and_then(|accepted| accepted).map_err(End::Handshake)?;
         self.stream = Stream::Tls(Box::new(stream));

@@ -81,6 +81,10 @@ impl Connection {
             self.respond(asked, &request.refusal(Status::BadVersion));
             return Ok(());
         }
+        let lacks_tls = self.shared.config.tls.as_ref().is_some_and(|tls| tls.is_required) && !self.stream.is_tls();
+        if lacks_tls && !matches!(request, Request::StartTls) {
+            return Err(End::Clear);
+        }
         match request {
             Request::Add(add) => self.serve_add(asked, add),
             Request::Read(read) => self.serve_read(asked, read),

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use ::tls::ServerTls;
 use bookie::Storage;
 use rustc_hash::FxHashMap;
 use tokio::net::{TcpListener, TcpStream};
@@ -20,9 +21,8 @@ use super::outbox::{News, Outbox};
 use super::reads::{ReadPool, Source};
 use super::space::DiskSpace;
 use super::stats::{ThreadStats, WireStats, lower, raise};
-use super::tls::Tls;
 use super::watch::LacWatches;
-use super::{TlsError, WireConfig};
+use super::{TlsConfig, TlsError, WireConfig};
 
 /// After a failed `accept` (too many open files), so that it is not tried in a busy loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -65,7 +65,7 @@ pub(super) struct Shared {
     pub(super) adds: Budget,
     /// Reads in progress, long polls excepted.
     pub(super) reads: Budget,
-    pub(super) tls: Option<Tls>,
+    pub(super) tls: Option<ServerTls>,
     connections: AtomicUsize,
     next_id: AtomicU64,
 }
@@ -94,9 +94,7 @@ impl Server {
         stats: &Arc<WireStats>,
         space: Arc<dyn DiskSpace>,
     ) -> Result<Server, StartError> {
-        #[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
-        let now = std::time::Instant::now();
-        let tls = config.tls.clone().map(|tls| Tls::load(tls, now)).transpose()?;
+        let tls = config.tls.as_ref().map(TlsConfig::open).transpose()?;
         let address = config.address;
         let listener = listen(address).map_err(|source| StartError::Listen { address, source })?;
         let local_addr = listener.local_addr().map_err(|source| StartError::Listen { address, source })?;

@@ -2,14 +2,15 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use ::tls::LargeReads;
+use ::tls::tokio_rustls::server::TlsStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio_rustls::server::TlsStream;
 
 /// A connection's bytes, before and after START_TLS.
 pub(super) enum Stream {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<LargeReads<TcpStream>>>),
     /// While the handshake has the socket, and when it failed.
     Gone,
 }
@@ -23,7 +24,7 @@ impl Stream {
     pub(super) fn has_unread(&self, cx: &mut Context<'_>) -> bool {
         let socket = match self {
             Stream::Plain(socket) => socket,
-            Stream::Tls(stream) => stream.get_ref().0,
+            Stream::Tls(stream) => stream.get_ref().0.get_ref(),
             Stream::Gone => return false,
         };
         matches!(socket.poll_peek(cx, &mut ReadBuf::new(&mut [0])), Poll::Ready(Ok(1..)))

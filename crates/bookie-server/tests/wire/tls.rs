@@ -44,7 +44,9 @@ fn config(folder: &Path, require_client_certificate: bool) -> TlsConfig {
         key: folder.join("bookie.key"),
         trusted: Some(folder.join("authority.pem")),
         require_client_certificate,
+        is_required: require_client_certificate,
         refresh: Some(Duration::ZERO),
+        ..TlsConfig::default()
     }
 }
 
@@ -116,6 +118,12 @@ fn clients_show_their_certificates() {
         assert!(matches!(read, Err(_) | Ok(0)), "nothing is served");
         eventually("it is counted", || stage.stats.counts().tls_failures == n as u64 + 1);
     }
+    // Nor is anybody served who does not ask for TLS at all: a read of entry 0 of ledger 1, in version 2.
+    let mut clear = stage.connect();
+    let read_in_clear = [&[0, 0, 0, 20, 2, 2, 0, 0][..], &1u64.to_be_bytes(), &0u64.to_be_bytes()].concat();
+    clear.stream.write_all(&read_in_clear).unwrap();
+    assert!(clear.try_receive_body().is_none());
+    assert_eq!(stage.stats.counts().tls_failures, 3);
 }
 
 #[test]
@@ -188,6 +196,7 @@ fn files_that_cannot_be_used_are_named() {
     check(TlsConfig { certificates: folder.path().join("missing"), ..good.clone() }, "missing");
     check(TlsConfig { certificates: folder.path().join("empty"), ..good.clone() }, "no certificate");
     check(TlsConfig { key: folder.path().join("empty"), ..good.clone() }, "private key");
-    let error = check(TlsConfig { trusted: None, ..good }, "tlsTrustStore");
+    check(TlsConfig { versions: "TLSv1".into(), ..good.clone() }, "TLSv1.3");
+    let error = check(TlsConfig { trusted: None, ..good }, "no file names the authorities");
     assert!(matches!(error, TlsError::NobodyTrusted));
 }

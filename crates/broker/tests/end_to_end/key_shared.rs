@@ -24,7 +24,15 @@ fn with_metadata(sequence_id: u64, payload: &str, set: impl FnOnce(&mut MessageM
     set(&mut metadata);
     let payload = PayloadBlock::build(&metadata, payload.as_bytes()).into_bytes();
     let payload_crc = crc32c::crc32c(&payload);
-    Publish { sequence_id, highest_sequence_id: None, messages: 1, payload_crc, payload, is_chunk: false }
+    Publish {
+        sequence_id,
+        highest_sequence_id: None,
+        messages: 1,
+        payload_crc,
+        payload,
+        is_chunk: false,
+        is_transactional: false,
+    }
 }
 
 async fn publish_all(client: &mut Client, publishes: impl IntoIterator<Item = Publish>) -> Vec<Position> {

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bookkeeper_proto::EntryId;
 use broker::door::{
     Ack, AckId, AckRequest, Broker, Comeback, ConsumerHandle, Expiry, InitialPosition, Outgoing, Position, ResetTo,
     SeekTo, SubscriptionStart, SubscriptionType,
@@ -302,7 +303,7 @@ async fn operators_skip_expire_and_reset() {
     assert_eq!(broker.peek(&name, "s", 1).await.unwrap().unwrap().position, sent[1]);
     assert_eq!(broker.peek(&name, "s", 2).await.unwrap().unwrap().position, sent[3]);
     assert!(broker.peek(&name, "s", 4).await.unwrap().is_none());
-    let scanned = broker.analyze_backlog(&name, "s").await.unwrap();
+    let scanned = broker.analyze_backlog(&name, "s", Position::EARLIEST).await.unwrap();
     assert_eq!((scanned.entries, scanned.messages, scanned.aborted), (3, 3, false));
     assert_eq!((scanned.first, scanned.last), (Some(sent[1]), Some(sent[4])));
     broker.skip(&name, "s", 2).await.unwrap();
@@ -432,6 +433,31 @@ async fn a_batch_is_reset_into() {
         broker.delete_subscription(&topic(TOPIC), "s", false).await.unwrap();
     }
     broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn who_has_a_part_of_a_ledger_s_first_batch_acknowledges_everything_before_the_ledger() {
+    let world = World::new();
+    // A ledger for each broker.
+    for text in ["a b", "c"] {
+        let broker = world.start().await;
+        let mut client = Client::new(&broker);
+        let producer = client.produce_to(TOPIC).await.unwrap();
+        let last = *send(&mut client, &producer, text).await.last().unwrap();
+        if text == "c" {
+            let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
+            consumer.flow(10);
+            assert_eq!(client.messages(3).await, "a b c");
+            let before = Position { entry: EntryId(-1), ..last };
+            consumer.ack(AckRequest {
+                ack: Ack::Cumulative(AckId { position: before, ack_set: None }),
+                request_id: Some(1),
+            });
+            assert_eq!(client.ack_response().await, 1);
+            assert_eq!(broker.topic_stats(&topic(TOPIC)).await.unwrap().subscriptions["s"].msg_backlog, 1);
+        }
+        broker.shutdown().await;
+    }
 }
 
 #[tokio::test]
@@ -591,7 +617,7 @@ async fn operations_on_a_partitioned_topic_reach_each_partition_or_want_one() {
         broker.peek(&name, "s", 1).await.err(),
         broker.examine_message(&name, 1, true).await.err(),
         broker.message_id_by_time(&name, 1).await.err(),
-        broker.analyze_backlog(&name, "s").await.err(),
+        broker.analyze_backlog(&name, "s", Position::EARLIEST).await.err(),
         broker.terminate_topic(&name).await.err(),
     ] {
         assert_eq!(refused.map(|error| error.kind), Some(BrokerErrorKind::NotAllowed));
@@ -602,4 +628,33 @@ async fn operations_on_a_partitioned_topic_reach_each_partition_or_want_one() {
     broker.delete_subscription(&name, "s", false).await.unwrap();
     assert!(broker.subscriptions(&name).await.unwrap().is_empty());
     broker.shutdown().await;
+}
+
+/// Clients wait in vain for what is refused with an error of its own; a closed producer comes back and learns why.
+#[tokio::test]
+async fn who_sends_while_a_topic_ends_has_a_receipt_or_a_closed_producer() {
+    let world = World::new();
+    let broker = world.start().await;
+    for number in 0..50 {
+        let name = format!("{TOPIC}-ending-{number}");
+        let mut client = Client::new(&broker);
+        let producer = client.produce_to(&name).await.unwrap();
+        let ending = async { broker.terminate_topic(&topic(&name)).await.unwrap() };
+        let sending = async {
+            for sequence_id in 0..20 {
+                producer.send(publish(sequence_id, b"a", None));
+                tokio::task::yield_now().await;
+            }
+        };
+        let (end, ()) = tokio::join!(ending, sending);
+        let mut stored = 0;
+        loop {
+            match client.next().await {
+                Outgoing::Receipt { .. } => stored += 1,
+                Outgoing::CloseProducer { .. } => break,
+                other => panic!("expected receipts and the end, got {other:?}"),
+            }
+        }
+        assert_eq!(end.entry.0 + 1, stored);
+    }
 }

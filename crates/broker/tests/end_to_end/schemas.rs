@@ -98,10 +98,13 @@ async fn a_deleted_schema_begins_anew_with_the_next_number() {
     assert_eq!(broker.register_schema(&name, &avro(&[("a", "int")])).await.unwrap(), 0);
     assert_eq!(broker.delete_schema(&name, false).await.unwrap(), Some(1));
     assert_eq!(broker.schema(&name, None).await.unwrap(), None);
-    assert!(broker.schema(&name, Some(0)).await.unwrap().is_some());
     // Nothing before the deletion counts.
+    assert_eq!(broker.schema(&name, Some(0)).await.unwrap(), None);
+    assert_eq!(numbers(&broker, TOPIC).await, []);
     assert_eq!(broker.register_schema(&name, &string()).await.unwrap(), 2);
-    assert_eq!(numbers(&broker, TOPIC).await, [(0, false), (1, true), (2, false)]);
+    assert_eq!(broker.schema(&name, Some(0)).await.unwrap(), None);
+    assert_eq!(broker.schema(&name, Some(1)).await.unwrap(), None);
+    assert_eq!(numbers(&broker, TOPIC).await, [(2, false)]);
     assert_eq!(broker.delete_schema(&name, true).await.unwrap(), Some(2));
     assert_eq!(numbers(&broker, TOPIC).await, []);
     assert_eq!(broker.register_schema(&name, &string()).await.unwrap(), 0);

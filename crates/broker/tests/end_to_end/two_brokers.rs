@@ -43,7 +43,7 @@ async fn a_topic_is_served_by_whom_it_was_asked_of_first() {
     assert_eq!(through("elsewhere"), None);
     let refused = Client::new(&two).produce_to(TOPIC).await.err().unwrap();
     assert_eq!(refused.kind, BrokerErrorKind::ServiceNotReady);
-    assert_eq!(refused.elsewhere.as_deref(), Some("http://one:8080"));
+    assert_eq!(refused.elsewhere.map(|there| there.url.clone()).as_deref(), Some("http://one:8080"));
 
     // Partitions come into being where their bundles are, and all of them are known at once.
     let base = topic("persistent://public/default/parts");

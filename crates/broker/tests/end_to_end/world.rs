@@ -12,7 +12,7 @@ use broker::door::{
 use broker::{BrokerConfig, BrokerError};
 use ledger::{Ledgers, LedgersConfig};
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
-use metadata::MemoryStore;
+use metadata::{MemoryStore, MetadataStore};
 use parking_lot::Mutex;
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
@@ -62,6 +62,10 @@ impl World {
     pub(crate) async fn start_with(&self, config: BrokerConfig) -> Broker {
         let metadata = Arc::new(self.store.connect());
         *self.session.lock() = Some(metadata.clone());
+        self.start_over(config, metadata).await
+    }
+
+    pub(crate) async fn start_over(&self, config: BrokerConfig, metadata: Arc<dyn MetadataStore>) -> Broker {
         let bookies: Vec<(BookieId, Arc<dyn ledger::BookieAccess>)> = vec![("b:1".into(), self.bookie.clone())];
         let ledgers = Ledgers::new(metadata.clone(), bookies, LedgersConfig::default(), StdRng::seed_from_u64(1));
         ledger::initialize(&*metadata, "instance").await.unwrap();
@@ -258,6 +262,7 @@ pub(crate) fn publish_with(metadata: MessageMetadata, payload: &[u8]) -> Publish
         payload_crc: crc32c::crc32c(&payload),
         payload,
         is_chunk: false,
+        is_transactional: metadata.txnid_most_bits.is_some(),
     }
 }
 
@@ -279,4 +284,16 @@ pub(crate) async fn send(client: &mut Client, producer: &ProducerHandle, payload
 pub(crate) fn ack(position: Position, ack_set: Option<&[i64]>, request_id: Option<u64>) -> AckRequest {
     let id = AckId { position, ack_set: ack_set.map(Box::from) };
     AckRequest { ack: Ack::Individual(AckIds::One(id)), request_id }
+}
+
+pub(crate) async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+    let reached = async {
+        loop {
+            match look().await {
+                Some(found) => break found,
+                None => tokio::time::sleep(Duration::from_millis(5)).await,
+            }
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), reached).await.unwrap_or_else(|_| panic!("never: {what}"))
 }

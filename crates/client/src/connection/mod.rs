@@ -4,6 +4,7 @@
 //! lost or silent, and then tells everybody who is registered. It does not come back: who needs a connection asks the
 //! client for a new one.
 
+mod handshake;
 mod outgoing;
 
 use std::sync::Arc;
@@ -12,20 +13,19 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
-use pulsar_proto::frame::{DEFAULT_MAX_MESSAGE_BYTES, encode_command};
-use pulsar_proto::proto::{
-    CommandConnect, CommandMessage, CommandPing, CommandPong, CommandSendError, CommandSendReceipt, FeatureFlags,
-};
-use pulsar_proto::{Command, Frame, FrameDecoder, NO_REQUEST, PROTOCOL_VERSION, PayloadBlock};
+use pulsar_proto::proto::{CommandMessage, CommandPing, CommandPong, CommandSendError, CommandSendReceipt};
+use pulsar_proto::{Command, Frame, FrameDecoder, NO_REQUEST, PayloadBlock};
 use rustc_hash::FxHashMap;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tls::ClientTls;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, interval_at, timeout};
 use tracing::{debug, warn};
 
+use self::handshake::{Greeted, Socket, shake_hands};
 use self::outgoing::Outgoing;
+use crate::client::ClientOptions;
+use crate::credentials::Credentials;
 use crate::error::{ConnectError, RequestError};
 
 /// Which broker, and by which way.
@@ -80,6 +80,9 @@ struct Inner {
     next_request_id: AtomicU64,
     /// Something arrived since the last look.
     heard: AtomicBool,
+    credentials: Credentials,
+    /// The server wants to see them again.
+    challenged: Notify,
     closing: AtomicBool,
 }
 
@@ -96,28 +99,34 @@ struct Routes {
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 impl Connection {
-    /// Connects and shakes hands; the whole within `connect_timeout`.
+    /// Connects and shakes hands; the whole within the connect timeout. `tls`: `None` for a connection in clear.
     pub(crate) async fn open(
         target: &Target,
-        connect_timeout: Duration,
-        request_timeout: Duration,
+        tls: Option<&ClientTls>,
+        options: &ClientOptions,
     ) -> Result<Self, ConnectError> {
-        let late = |_| ConnectError::Timeout { address: target.physical.clone(), after: connect_timeout };
-        let (socket, buffer, max_message_bytes) =
-            timeout(connect_timeout, shake_hands(target)).await.map_err(late)??;
+        let after = options.connect_timeout;
+        let late = |_| ConnectError::Timeout { address: target.physical.clone(), after };
+        let greeted = timeout(after, shake_hands(target, tls, &options.credentials)).await;
+        let Greeted { socket, buffer, max_message_bytes, shown } = greeted.map_err(late)??;
         let inner = Arc::new(Inner {
             address: target.physical.clone(),
             max_message_bytes,
-            request_timeout,
+            request_timeout: options.operation_timeout,
             outgoing: Mutex::default(),
             outgoing_ready: Notify::new(),
             routes: Mutex::default(),
             next_request_id: AtomicU64::new(1),
             heard: AtomicBool::new(true),
+            credentials: options.credentials.clone(),
+            challenged: Notify::new(),
             closing: AtomicBool::new(false),
         });
         // It ends by itself: when the peer goes, or after `close`.
-        tokio::spawn(run(inner.clone(), socket, buffer));
+        match socket {
+            Socket::Clear(socket) => tokio::spawn(run(inner.clone(), socket.into_split(), buffer, shown)),
+            Socket::Secured(socket) => tokio::spawn(run(inner.clone(), tokio::io::split(socket), buffer, shown)),
+        };
         Ok(Connection { inner })
     }
 
@@ -205,53 +214,17 @@ impl Connection {
     }
 }
 
-type Greeted = (TcpStream, BytesMut, usize);
-
-async fn shake_hands(target: &Target) -> Result<Greeted, ConnectError> {
-    let address = &target.physical;
-    let failed = |source: std::io::Error| ConnectError::Connect { address: address.clone(), source: Arc::new(source) };
-    let mut socket = TcpStream::connect(address).await.map_err(failed)?;
-    // Batching is done above; a small last packet must not wait.
-    socket.set_nodelay(true).map_err(failed)?;
-    let mut hello = BytesMut::new();
-    let connect = CommandConnect {
-        client_version: concat!("hulse-", env!("CARGO_PKG_VERSION")).to_owned(),
-        protocol_version: Some(PROTOCOL_VERSION),
-        auth_method_name: Some("none".to_owned()),
-        proxy_to_broker_url: target.behind_proxy.clone(),
-        feature_flags: Some(FeatureFlags::default()),
-        ..Default::default()
-    };
-    encode_command(connect, &mut hello);
-    socket.write_all(&hello).await.map_err(failed)?;
-    let decoder = FrameDecoder::new(DEFAULT_MAX_MESSAGE_BYTES);
-    let mut buffer = BytesMut::with_capacity(READ_BYTES);
-    loop {
-        let frame = decoder.decode(&mut buffer);
-        match frame.map_err(|_| ConnectError::Handshake { address: address.clone() })? {
-            Some(Frame { command: Command::Connected(connected), .. }) => {
-                let max = connected.max_message_size.and_then(|max| usize::try_from(max).ok()).filter(|max| *max > 0);
-                return Ok((socket, buffer, max.unwrap_or(DEFAULT_MAX_MESSAGE_BYTES)));
-            }
-            Some(Frame { command: Command::Error(error), .. }) => {
-                let (code, message) = (error.error(), error.message.clone());
-                return Err(ConnectError::Refused { address: address.clone(), code, message });
-            }
-            Some(_) => return Err(ConnectError::Handshake { address: address.clone() }),
-            None if socket.read_buf(&mut buffer).await.map_err(failed)? == 0 => {
-                return Err(ConnectError::Handshake { address: address.clone() });
-            }
-            None => {}
-        }
-    }
-}
-
-async fn run(inner: Arc<Inner>, socket: TcpStream, buffer: BytesMut) {
-    let (reader, writer) = socket.into_split();
+async fn run(
+    inner: Arc<Inner>,
+    (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    buffer: BytesMut,
+    shown: Bytes,
+) {
     // Whichever ends first ends the other: half a connection is none. What the other had not finished is lost with it.
     let why = tokio::select! {
         why = read(&inner, reader, buffer) => why,
         why = write(&inner, writer) => why,
+        why = prove_again(&inner, shown) => why,
     };
     if inner.closing.load(Ordering::Acquire) {
         debug!(address = inner.address, "connection closed");
@@ -271,7 +244,20 @@ async fn run(inner: Arc<Inner>, socket: TcpStream, buffer: BytesMut) {
 /// Room for several batches, so that one system call brings many messages.
 const READ_BYTES: usize = 256 << 10;
 
-async fn read(inner: &Inner, mut socket: OwnedReadHalf, mut buffer: BytesMut) -> String {
+/// Answers a server that doubts that the credentials still hold. Without new ones it would close the connection.
+async fn prove_again(inner: &Inner, mut shown: Bytes) -> String {
+    loop {
+        inner.challenged.notified().await;
+        shown = match inner.credentials.shown(Some(&shown)).await {
+            Ok(shown) => shown,
+            Err(error) => return format!("no new credentials: {error}"),
+        };
+        inner.outgoing.lock().command(handshake::answer(&inner.credentials, shown.clone()));
+        inner.outgoing_ready.notify_one();
+    }
+}
+
+async fn read(inner: &Inner, mut socket: impl AsyncRead + Unpin, mut buffer: BytesMut) -> String {
     let decoder = FrameDecoder::new(inner.max_message_bytes);
     loop {
         loop {
@@ -300,13 +286,17 @@ async fn read(inner: &Inner, mut socket: OwnedReadHalf, mut buffer: BytesMut) ->
     }
 }
 
-async fn write(inner: &Inner, mut socket: OwnedWriteHalf) -> String {
+async fn write(inner: &Inner, mut socket: impl AsyncWrite + Unpin) -> String {
     let mut keep_alive = interval_at(Instant::now() + KEEP_ALIVE, KEEP_ALIVE);
     let mut asked = false;
     loop {
         let mut pieces = inner.outgoing.lock().take();
         if pieces.has_remaining() {
             if let Err(error) = socket.write_all_buf(&mut pieces).await {
+                return error.to_string();
+            }
+            // TLS keeps the last record back until it is asked for.
+            if let Err(error) = socket.flush().await {
                 return error.to_string();
             }
             continue;
@@ -345,6 +335,7 @@ impl Inner {
                 self.outgoing.lock().command(CommandPong {}.into());
                 self.outgoing_ready.notify_one();
             }
+            (Command::AuthChallenge(_), _) => self.challenged.notify_one(),
             (Command::CloseProducer(close), _) => {
                 let producer = self.routes.lock().producers.remove(&close.producer_id);
                 if let Some(producer) = producer {
@@ -406,6 +397,9 @@ fn request_id(command: &Command) -> Option<u64> {
         Command::LookupTopicResponse(answer) => Some(answer.request_id),
         Command::PartitionMetadataResponse(answer) => Some(answer.request_id),
         Command::GetTopicsOfNamespaceResponse(answer) => Some(answer.request_id),
+        Command::GetLastMessageIdResponse(answer) => Some(answer.request_id),
+        Command::EndTxnOnPartitionResponse(answer) => Some(answer.request_id),
+        Command::EndTxnOnSubscriptionResponse(answer) => Some(answer.request_id),
         Command::AckResponse(answer) => answer.request_id,
         _ => None,
     }

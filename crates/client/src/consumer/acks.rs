@@ -120,9 +120,11 @@ impl Acks {
         self.batches.retain(|before, _| *before >= entry);
         let index = u32::try_from(id.batch_index).ok().filter(|_| batch_size > 0);
         let rest = index.and_then(|index| {
-            let batch = self.batches.get_mut(&entry)?;
-            batch.unacked.remove_through(index);
-            (!batch.unacked.is_empty()).then(|| batch.unacked.words.clone())
+            // Nothing is known of a batch that was given back in the meantime: what lies behind the message is still to come.
+            let mut whole = BitSet::full(batch_size);
+            let unacked = self.batches.get_mut(&entry).map_or(&mut whole, |batch| &mut batch.unacked);
+            unacked.remove_through(index);
+            (!unacked.is_empty()).then(|| unacked.words.clone())
         });
         let up_to = match rest {
             Some(words) if self.grouping.batch_index => MessageIdData {
@@ -137,7 +139,15 @@ impl Acks {
                 Id { batch_index: -1, ..id }.into()
             }
         };
-        self.cumulative = Some(up_to);
+        // The furthest counts, whichever comes last. No set: the whole entry.
+        let is_behind = |owed: &MessageIdData| {
+            // Signed: before the first entry of a ledger lies -1.
+            let at = |id: &MessageIdData| (id.ledger_id as i64, id.entry_id as i64);
+            at(owed) > at(&up_to) || (at(owed) == at(&up_to) && owed.ack_set.is_empty())
+        };
+        if !self.cumulative.as_ref().is_some_and(is_behind) {
+            self.cumulative = Some(up_to);
+        }
         self.owe(now)
     }
 
@@ -148,9 +158,9 @@ impl Acks {
         true
     }
 
-    /// A whole entry that cannot be handed out; it is not to come again.
-    pub(super) fn forget(&mut self, entry: Entry) {
-        self.batches.remove(&entry);
+    /// A whole entry that nobody here answers for any more. Returns which messages of a batch were not acknowledged.
+    pub(super) fn forget(&mut self, entry: Entry) -> Option<BitSet> {
+        self.batches.remove(&entry).map(|batch| batch.unacked)
     }
 
     /// All entries may come again from the beginning, here or elsewhere.
@@ -189,7 +199,7 @@ impl Acks {
 
 /// Bits of a batch, in words as the protocol sends them.
 #[derive(Debug, Clone, PartialEq)]
-struct BitSet {
+pub(super) struct BitSet {
     words: Vec<i64>,
 }
 
@@ -208,7 +218,7 @@ impl BitSet {
         }
     }
 
-    fn contains(&self, index: u32) -> bool {
+    pub(super) fn contains(&self, index: u32) -> bool {
         self.words.get((index / 64) as usize).is_some_and(|word| word & (1 << (index % 64)) != 0)
     }
 
@@ -291,6 +301,7 @@ mod tests {
         check(false, "a1 a2 !", "i1,2");
         check(false, "a1 ! a2 !", "i1 i2");
         check(false, "c4 c7 a9 !", "c7 i9");
+        check(false, "c7 c4 !", "c7");
     }
 
     #[test]
@@ -303,6 +314,12 @@ mod tests {
         check(false, "b1=3 b2=3 c2.0 a1.0 !", "c1");
         // Came again after a reconnection: nothing of it is known any more.
         check(false, "a1.0 !", "");
+        check(false, "c1.1 !", "c0");
+        check(false, "c1.2 !", "c1");
+        check(false, "c1.2 c1.0 !", "c1");
+        // Everything before the ledger.
+        check(false, "b0=2 c0.0 !", "c18446744073709551615");
+        check(false, "b0=2 c0.0 c0.1 !", "c0");
     }
 
     #[test]
@@ -310,6 +327,7 @@ mod tests {
         check(true, "b1=3 a1.0 !", "i1/110");
         check(true, "b1=3 a1.0 a1.2 ! a1.1 !", "i1/10 i1");
         check(true, "b1=3 c1.1 !", "c1/100");
+        check(true, "c1.0 !", "c1/110");
     }
 
     #[test]

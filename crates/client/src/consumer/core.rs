@@ -18,7 +18,8 @@ use pulsar_proto::proto::command_ack::ValidationError;
 use pulsar_proto::proto::{CommandMessage, CompressionType, KeyValue, MessageIdData, MessageMetadata};
 use tokio::time::Instant;
 
-use super::acks::{AckCommand, Acks, Grouping};
+use super::Acknowledged;
+use super::acks::{AckCommand, Acks, BitSet, Grouping};
 use super::chunks::{Chunk, Chunks, Joined};
 use crate::error::ReceiveError;
 use crate::message::{EntryInfo, Message, MessageId};
@@ -106,6 +107,8 @@ pub(super) struct Core {
     chunks: Chunks,
     /// Given back; with the time when the server is told. The delay is always the same, so they are in order.
     nacks: VecDeque<(Instant, Id)>,
+    /// How often everything was given back. The server says with each message how often it had heard that.
+    rewinds: u64,
     /// Readers only.
     start: Option<Start>,
     wake_at: Option<Instant>,
@@ -123,6 +126,8 @@ struct Unpacking {
     ack_set: Vec<i64>,
     /// Permits that the rest has cost.
     permits_left: u32,
+    /// The batch was refused meanwhile. The rest is handed out all the same, or it would come behind later messages: these messages.
+    refused: Option<BitSet>,
 }
 
 impl Core {
@@ -138,13 +143,15 @@ impl Core {
             acks,
             chunks,
             nacks: VecDeque::new(),
+            rewinds: 0,
             start,
             wake_at: None,
         }
     }
 
-    /// Subscribed on a (new) connection: what was not handed out comes again, and the server knows of no permits.
-    pub(super) fn connected(&mut self, epoch: u64, out: &mut Vec<Effect>) {
+    /// Subscribed on a (new) connection: what was not handed out comes again, and the server knows of no permits. `told`: what
+    /// [`rewinds`](Self::rewinds) said when the subscription was asked for.
+    pub(super) fn connected(&mut self, epoch: u64, told: Option<u64>, out: &mut Vec<Effect>) {
         if self.is_closed() {
             return;
         }
@@ -154,6 +161,10 @@ impl Core {
             self.acks.forget_batches();
         }
         self.send_acks(out);
+        if told != self.rewinds() {
+            // Everything was given back in the meantime. Without a word of it, all that comes would pass for older.
+            out.push(Effect::Redeliver(Vec::new()));
+        }
         out.push(Effect::Flow { permits: self.rules.receiver_queue });
     }
 
@@ -191,8 +202,20 @@ impl Core {
         self.start.map(|start| start.id.into())
     }
 
+    /// What the server is told beside a redelivery or a subscription. Where order is not promised, what was on its way is as good as
+    /// what comes again.
+    pub(super) fn rewinds(&self) -> Option<u64> {
+        (!self.rules.is_shared).then_some(self.rewinds)
+    }
+
     pub(super) fn message(&mut self, epoch: u64, message: CommandMessage, block: PayloadBlock, out: &mut Vec<Effect>) {
-        if self.is_up(epoch) {
+        if !self.is_up(epoch) {
+            return;
+        }
+        // It was on its way when everything was given back, and comes again behind those before it.
+        if message.consumer_epoch.is_some_and(|heard| Some(heard) < self.rewinds()) {
+            self.took(permits(&message, &block), out);
+        } else {
             self.queue.push_back((message, block));
             out.push(Effect::Arrived);
         }
@@ -334,6 +357,7 @@ impl Core {
                 first_sequence_id: peek.sequence_id,
                 ack_set: message.ack_set,
                 permits_left: permits,
+                refused: None,
             }));
         }
         let metadata = MessageMetadata::decode(bytes).map_err(|error| deserialize(error.to_string()))?;
@@ -344,6 +368,7 @@ impl Core {
             key_is_base64: metadata.partition_key_b64_encoded(),
             event_time_ms: metadata.event_time(),
             is_null: metadata.null_value(),
+            schema_version: schema_version(metadata.schema_version.as_deref()),
             key: metadata.partition_key,
             ordering_key: metadata.ordering_key,
             properties: pairs(metadata.properties),
@@ -353,12 +378,41 @@ impl Core {
 
     /// Acknowledges one message, in the next group.
     pub(super) fn acknowledge(&mut self, id: MessageId, now: impl FnOnce() -> Instant, out: &mut Vec<Effect>) {
+        if self.owe(id, now) {
+            self.group_acks(out);
+        }
+    }
+
+    /// Returns whether the server is to hear of it.
+    fn owe(&mut self, id: MessageId, now: impl FnOnce() -> Instant) -> bool {
         let chunks = self.chunks.take((id.id.ledger_id, id.id.entry_id));
         let chunked = !chunks.is_empty();
         self.acks.whole_entries(chunks);
-        if self.acks.individual(id.id, id.batch_size, now) || chunked {
-            self.group_acks(out);
-        }
+        self.acks.individual(id.id, id.batch_size, now) || chunked
+    }
+
+    /// Acknowledges one message, for a shell that waits for the server's word: with everything that is owed, it is to be sent by
+    /// requests. `None`: there is no connection, and it stays owed.
+    pub(super) fn acknowledge_now(
+        &mut self,
+        id: MessageId,
+        now: impl FnOnce() -> Instant,
+    ) -> Option<(Acknowledged, Vec<AckCommand>)> {
+        let owed = self.owe(id, now);
+        self.take_acks(if owed { Acknowledged::Stored } else { Acknowledged::WithItsBatch })
+    }
+
+    /// The same up to and with one message.
+    pub(super) fn acknowledge_cumulative_now(
+        &mut self,
+        id: MessageId,
+        now: impl FnOnce() -> Instant,
+    ) -> Option<(Acknowledged, Vec<AckCommand>)> {
+        self.chunks.forget_through((id.id.ledger_id, id.id.entry_id));
+        self.acks.cumulative(id.id, id.batch_size, now);
+        let in_part = id.batch_size > 0 && !self.rules.grouping.batch_index;
+        let is_last = u32::try_from(id.id.batch_index).is_ok_and(|index| index + 1 == id.batch_size);
+        self.take_acks(if in_part && !is_last { Acknowledged::WithItsBatch } else { Acknowledged::Stored })
     }
 
     /// Acknowledges everything up to and with one message, in the next group.
@@ -391,11 +445,13 @@ impl Core {
         out.extend(commands.into_iter().map(Effect::Ack));
     }
 
-    /// Takes what is owed, for the shell that sends it with a request of its own.
-    pub(super) fn take_acks(&mut self) -> Vec<AckCommand> {
+    fn take_acks(&mut self, outcome: Acknowledged) -> Option<(Acknowledged, Vec<AckCommand>)> {
+        if !self.is_connected() {
+            return None;
+        }
         let mut commands = Vec::new();
         self.acks.take(&mut commands);
-        commands
+        Some((outcome, commands))
     }
 
     /// Gives a message (with its whole batch) back; the server sends it again after the delay.
@@ -404,7 +460,12 @@ impl Core {
         if self.nacks.iter().any(|(_, waiting)| *waiting == entry) {
             return;
         }
-        self.acks.forget((entry.ledger_id, entry.entry_id));
+        let unacked = self.acks.forget((entry.ledger_id, entry.entry_id));
+        if let Some(current) = &mut self.current
+            && current.id == entry
+        {
+            current.refused = current.refused.take().or(unacked);
+        }
         let at = now + self.rules.redelivery_delay;
         let chunks = self.chunks.take((entry.ledger_id, entry.entry_id));
         self.nacks.extend(chunks.into_iter().chain([entry]).map(|entry| (at, entry)));
@@ -415,6 +476,7 @@ impl Core {
     pub(super) fn redeliver_all(&mut self, out: &mut Vec<Effect>) {
         let owed = self.taken;
         let dropped = self.drop_queue();
+        self.rewinds += 1;
         self.acks.forget_batches();
         self.nacks.clear();
         if self.is_connected() {
@@ -509,7 +571,11 @@ fn unpack(current: &mut Unpacking, acks: &Acks, start: Option<Start>, rules: &Ru
     let was_sent = current.ack_set.is_empty() || current.ack_set.get((index / 64) as usize).is_some_and(in_set);
     let permits = u32::from(was_sent);
     current.permits_left = current.permits_left.saturating_sub(permits);
-    if before_start || batched.metadata.compacted_out() || !acks.is_unacked(entry, index) {
+    let is_unacked = match &current.refused {
+        Some(unacked) => unacked.contains(index),
+        None => acks.is_unacked(entry, index),
+    };
+    if before_start || batched.metadata.compacted_out() || !is_unacked {
         return Unpacked::Skip { permits };
     }
     let metadata = batched.metadata;
@@ -520,11 +586,16 @@ fn unpack(current: &mut Unpacking, acks: &Acks, start: Option<Start>, rules: &Ru
         key_is_base64: metadata.partition_key_b64_encoded(),
         event_time_ms: metadata.event_time(),
         is_null: metadata.null_value(),
+        schema_version: None,
         sequence_id: metadata.sequence_id.unwrap_or(current.first_sequence_id + u64::from(index)),
         key: metadata.partition_key,
         ordering_key: metadata.ordering_key,
         properties: pairs(metadata.properties),
     })
+}
+
+fn schema_version(bytes: Option<&[u8]>) -> Option<i64> {
+    bytes.and_then(|bytes| bytes.try_into().ok()).map(i64::from_be_bytes)
 }
 
 /// Size and metadata of a message without a body.

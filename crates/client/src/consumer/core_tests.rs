@@ -60,12 +60,13 @@ struct World {
     now: Instant,
     handed_out: Vec<MessageId>,
     seen: Vec<String>,
+    told: Option<Option<u64>>,
 }
 
 impl World {
     fn new(rules: Rules, from: Option<Start>) -> Self {
         let now = start();
-        World { core: Core::new(rules, from), start: now, now, handed_out: Vec::new(), seen: Vec::new() }
+        World { core: Core::new(rules, from), start: now, now, handed_out: Vec::new(), seen: Vec::new(), told: None }
     }
 
     /// `m1`: entry 1 arrives; `b1=3`: as a batch of three; `b1=3/6`: of which the server says that 1 and 2 are unacknowledged;
@@ -98,6 +99,19 @@ impl World {
                 *bytes.last_mut().unwrap() ^= 1;
                 self.arrives(number(), PayloadBlock::parse(bytes.into()).unwrap(), Vec::new(), &mut out);
             }
+            // Sent before the server heard that everything was given back.
+            "o" => {
+                let message_id = MessageIdData { ledger_id: 5, entry_id: number(), ..Default::default() };
+                let message = CommandMessage { message_id, consumer_epoch: Some(0), ..Default::default() };
+                self.core.message(0, message, single(number()), &mut out);
+            }
+            // Only the next one.
+            "1" => {
+                if let Some(Ok(message)) = self.core.next(&mut out) {
+                    self.seen.push(String::from_utf8(message.payload.to_vec()).unwrap());
+                    self.handed_out.push(message.id());
+                }
+            }
             "?" => {
                 while let Some(received) = self.core.next(&mut out) {
                     match received {
@@ -117,8 +131,27 @@ impl World {
             }
             "a" => self.core.acknowledge(self.handed_out[number() as usize], || now, &mut out),
             "c" => self.core.acknowledge_cumulative(self.handed_out[number() as usize], || now, &mut out),
+            // The same with a receipt: what goes with requests is shown in brackets.
+            "A" | "C" => {
+                let id = self.handed_out[number() as usize];
+                let taken = match kind {
+                    "A" => self.core.acknowledge_now(id, || now),
+                    _ => self.core.acknowledge_cumulative_now(id, || now),
+                };
+                self.seen.push(match taken {
+                    None => "later".to_owned(),
+                    Some((outcome, commands)) => {
+                        format!("{outcome:?}[{}]", commands.iter().map(shown).collect::<String>())
+                    }
+                });
+            }
             "n" => self.core.negative_acknowledge(self.handed_out[number() as usize], now, &mut out),
-            "^" => self.core.connected(number(), &mut out),
+            // The subscription is asked for, and told how often everything was given back; without it, just before the answer.
+            "s" => self.told = Some(self.core.rewinds()),
+            "^" => {
+                let told = self.told.take().unwrap_or_else(|| self.core.rewinds());
+                self.core.connected(number(), told, &mut out);
+            }
             "v" => self.core.disconnected(number(), &mut out),
             "R" => self.core.redeliver_all(&mut out),
             "x" => self.core.close(ReceiveError::Closed, &mut out),
@@ -129,11 +162,9 @@ impl World {
             }
             _ => panic!("{event}"),
         }
-        let show = |ids: &[MessageIdData]| ids.iter().map(|id| id.entry_id.to_string()).collect::<Vec<_>>().join(",");
         self.seen.extend(out.into_iter().filter_map(|effect| match effect {
             Effect::Flow { permits } => Some(format!("flow{permits}")),
-            Effect::Ack(AckCommand::Individual(ids)) => Some(format!("i{}", show(&ids))),
-            Effect::Ack(AckCommand::Cumulative(id)) => Some(format!("c{}", show(&[id]))),
+            Effect::Ack(command) => Some(shown(&command)),
             Effect::Discard { id, .. } => Some(format!("discard{}", show(&[id]))),
             Effect::Redeliver(ids) => Some(format!("again{}", show(&ids))),
             Effect::Reconnect => Some("reconnect".to_owned()),
@@ -149,6 +180,17 @@ impl World {
         for epoch in 0..3 {
             self.core.message(epoch, message.clone(), block.clone(), out);
         }
+    }
+}
+
+fn show(ids: &[MessageIdData]) -> String {
+    ids.iter().map(|id| id.entry_id.to_string()).collect::<Vec<_>>().join(",")
+}
+
+fn shown(command: &AckCommand) -> String {
+    match command {
+        AckCommand::Individual(ids) => format!("i{}", show(ids)),
+        AckCommand::Cumulative(id) => format!("c{}", show(std::slice::from_ref(id))),
     }
 }
 
@@ -185,6 +227,20 @@ fn acknowledgements_wait_for_each_other() {
 }
 
 #[test]
+fn who_waits_for_a_receipt_has_everything_sent_that_is_owed() {
+    let at_once = Rules { grouping: Grouping { delay: Duration::ZERO, batch_index: false }, ..rules() };
+    check_with(at_once, None, "^0 m1 ? A0", "flow4 1 Stored[i1]");
+    check("^0 m1 m2 ? a0 A1 @100", "flow4 1 2 flow2 Stored[i1,2]");
+    // What is acknowledged without a receipt afterwards still goes in its time.
+    check("^0 m1 m2 ? A0 a1 @100", "flow4 1 2 flow2 Stored[i1] i2");
+    check("^0 m1 m2 ? C1", "flow4 1 2 flow2 Stored[c2]");
+    check("^0 b1=2 ? A0 A1", "flow4 1.0 1.1 flow2 WithItsBatch[] Stored[i1]");
+    check("^0 b1=2 ? C0 C1", "flow4 1.0 1.1 flow2 WithItsBatch[c0] Stored[c1]");
+    check("^0 b1=2 ? R A1 C0", "flow4 1.0 1.1 flow2 again WithItsBatch[] WithItsBatch[c0]");
+    check("^0 m1 ? v0 A0 ^1", "flow4 1 reconnect later i1 flow4");
+}
+
+#[test]
 fn after_a_reconnection_acknowledgements_go_first_and_the_rest_comes_again() {
     check("^0 m1 m2 m3 ? a0 v0 ^1 m2 m3 ?", "flow4 1 2 3 flow2 reconnect i1 flow4 2 3 flow2");
     check("^0 m1 m2 v0 ? ^1 m1 ?", "flow4 reconnect 1 2 flow4 1");
@@ -207,6 +263,15 @@ fn given_back() {
     check("^0 m1 m2 ? n0 n0 @60000 @70000", "flow4 1 2 flow2 again1");
     check("^0 b1=3 ? a0 n1 @60000 b1=3 ?", "flow4 1.0 1.1 1.2 flow2 again1 1.0 1.1 1.2 flow2 flow2");
     check("^0 m1 m2 m3 R m1 ?", "flow4 again flow3 1");
+    check("^0 o1 o2 ? R o3 m1 ?", "flow4 1 2 flow2 again 1 flow2");
+    // While the consumer was subscribed again: the server hears of it before it sends anything.
+    check("^0 v0 s R ^1 m1 ?", "flow4 reconnect again flow4 1");
+    check("^0 v0 R s ^1 m1 ?", "flow4 reconnect flow4 1");
+    let shared = Rules { is_shared: true, ..rules() };
+    check_with(shared, None, "^0 o1 o2 ? R o3 m1 ?", "flow4 1 2 flow2 again 3 1 flow2");
+    // Refused while it is being handed out: the rest does not come behind what follows.
+    check("^0 b1=3 m2 1? n0 ?", "flow4 1.0 1.1 1.2 2 flow2 flow2");
+    check("^0 b1=3 1? a0 1? n1 ? a2 @60000 b1=3 ?", "flow4 1.0 1.1 flow2 1.2 again1 1.0 1.1 1.2 flow2 flow2");
 }
 
 #[test]

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use prost::Message as _;
+use pulsar_proto::proto::MessageIdData;
 use pulsar_proto::proto::command_subscribe::SubType;
 use pulsar_proto::{MessageId as Id, TopicName};
 use rand::Rng;
@@ -18,7 +20,7 @@ use self::acks::Grouping;
 use self::core::Rules;
 use self::part::{Part, Subscribing};
 use crate::client::{Client, random};
-use crate::error::{AckError, OpenError, ReceiveError};
+use crate::error::{AckError, OpenError, ReceiveError, RequestError};
 use crate::message::{Message, MessageId};
 
 pub(crate) use self::core::Start;
@@ -73,6 +75,8 @@ pub struct ConsumerOptions {
     pub durability: Durability,
     /// `None`: five random letters.
     pub name: Option<String>,
+    /// On shared subscriptions lower ones are served first.
+    pub priority: i32,
     /// Messages of each partition that may be on their way or wait here. At least 1.
     pub receiver_queue: u32,
     /// The same for all partitions together; each gets an equal share, but at least 1.
@@ -83,6 +87,8 @@ pub struct ConsumerOptions {
     pub batch_index_ack: bool,
     /// When the server is told of a negative acknowledgement.
     pub redelivery_delay: Duration,
+    /// Of each key only the last message, where the server has compacted the topic.
+    pub read_compacted: bool,
 }
 
 impl Default for ConsumerOptions {
@@ -92,13 +98,25 @@ impl Default for ConsumerOptions {
             initial_position: InitialPosition::default(),
             durability: Durability::default(),
             name: None,
+            priority: 0,
             receiver_queue: 1000,
             receiver_queue_of_all: 50_000,
             ack_delay: Duration::from_millis(100),
             batch_index_ack: false,
             redelivery_delay: Duration::from_secs(60),
+            read_compacted: false,
         }
     }
+}
+
+/// What the server has confirmed of an acknowledgement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Acknowledged {
+    /// The message does not come again on this subscription.
+    Stored,
+    /// Only what was acknowledged before. Servers know entries: of this one, other messages are not acknowledged yet, or it was given
+    /// back in the meantime and comes again.
+    WithItsBatch,
 }
 
 /// Receives from one or several topics. Dropping it closes it without waiting; acknowledgements in a group may be lost then,
@@ -145,6 +163,8 @@ impl Consumer {
             subscription_type: options.subscription_type,
             initial_position: options.initial_position,
             consumer_name: options.name.clone().unwrap_or_else(random_name),
+            priority: options.priority,
+            read_compacted: options.read_compacted,
         };
         let arrived = Arc::new(Notify::new());
         let is_shared = options.subscription_type.is_shared();
@@ -165,6 +185,17 @@ impl Consumer {
             consumer.parts.push(Part::open(client, rules, start, subscribing.clone(), arrived.clone()).await?);
         }
         Ok(consumer)
+    }
+
+    /// The last message that the server would give to this consumer now, of its first topic; entry -1: there is none.
+    ///
+    /// # Errors
+    /// [`RequestError`]: ask again.
+    pub async fn last_message_id(&self) -> Result<Id, RequestError> {
+        match self.parts.first() {
+            Some(part) => part.last_message_id().await,
+            None => Ok(Id::EARLIEST),
+        }
     }
 
     /// The full names of what is subscribed to, partitions one by one.
@@ -216,7 +247,7 @@ impl Consumer {
     ///
     /// # Errors
     /// [`AckError::Request`]: it may or may not be stored; the message may come again.
-    pub async fn acknowledge_confirmed(&self, id: MessageId) -> Result<(), AckError> {
+    pub async fn acknowledge_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
         self.part(id)?.acknowledge_confirmed(id).await
     }
 
@@ -231,12 +262,41 @@ impl Consumer {
         self.part(id)?.acknowledge_cumulative(id)
     }
 
+    /// The same, and waits for the server's word that it is stored.
+    ///
+    /// # Errors
+    /// [`AckError::NotCumulative`]; [`AckError::Request`]: it may or may not be stored; the messages may come again.
+    pub async fn acknowledge_cumulative_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
+        if self.is_shared {
+            return Err(AckError::NotCumulative);
+        }
+        self.part(id)?.acknowledge_cumulative_confirmed(id).await
+    }
+
     /// Gives a message, with its whole batch, back: it comes again after the redelivery delay.
     ///
     /// # Errors
     /// [`AckError::Closed`], [`AckError::OtherTopic`].
     pub fn negative_acknowledge(&self, id: MessageId) -> Result<(), AckError> {
         self.part(id)?.negative_acknowledge(id)
+    }
+
+    /// The message whose [`MessageId::to_bytes`] these are, perhaps of an earlier consumer; `None`: not one of this consumer's, or it has
+    /// several topics.
+    pub fn message_id(&self, bytes: &[u8]) -> Option<MessageId> {
+        let data = MessageIdData::decode(bytes).ok()?;
+        let id = Id::from(&data);
+        let names = self.topics().map(|name| TopicName::parse(name).ok()).collect::<Option<Vec<_>>>()?;
+        let is_one_topic = names.windows(2).all(|pair| pair[0].partitioned_topic() == pair[1].partitioned_topic());
+        let wanted = u32::try_from(id.partition).ok();
+        let part = names.iter().position(|name| name.partition_index() == wanted).filter(|_| is_one_topic)?;
+        let batch_size = u32::try_from(data.batch_size()).unwrap_or(0);
+        Some(MessageId { id, batch_size, part: u32::try_from(part).ok()? })
+    }
+
+    /// Whether all its topics were terminated and their last messages have come.
+    pub fn has_ended(&self) -> bool {
+        self.parts.iter().all(|part| part.has_ended())
     }
 
     /// Gives everything that is not acknowledged back: it comes again, at once.
@@ -249,6 +309,14 @@ impl Consumer {
     /// # Errors
     /// [`AckError::Request`]: for example other consumers are still connected.
     pub async fn unsubscribe(self) -> Result<(), AckError> {
+        self.unsubscribe_all().await
+    }
+
+    /// The same for whoever still needs the consumer, which receives nothing more.
+    ///
+    /// # Errors
+    /// As [`unsubscribe`](Self::unsubscribe).
+    pub async fn unsubscribe_all(&self) -> Result<(), AckError> {
         for part in &self.parts {
             part.unsubscribe().await?;
         }

@@ -1,23 +1,23 @@
 //! The shell around one core: lock, connection, clock, and the task that subscribes again.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use pulsar_proto::Command;
 use pulsar_proto::proto::command_ack::AckType;
 use pulsar_proto::proto::command_subscribe;
 use pulsar_proto::proto::{
-    CommandAck, CommandCloseConsumer, CommandFlow, CommandRedeliverUnacknowledgedMessages, CommandSubscribe,
-    CommandUnsubscribe,
+    CommandAck, CommandCloseConsumer, CommandFlow, CommandGetLastMessageId, CommandRedeliverUnacknowledgedMessages,
+    CommandSubscribe, CommandUnsubscribe,
 };
+use pulsar_proto::{Command, MessageId as Id};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::acks::AckCommand;
 use super::core::{Core, Effect, Rules, Start};
-use super::{InitialPosition, SubscriptionType};
+use super::{Acknowledged, InitialPosition, SubscriptionType};
 use crate::backoff::Reopening;
 use crate::client::{Client, random};
 use crate::connection::{Connection, Route, ToConsumer};
@@ -32,6 +32,8 @@ pub(super) struct Subscribing {
     pub(super) subscription_type: SubscriptionType,
     pub(super) initial_position: InitialPosition,
     pub(super) consumer_name: String,
+    pub(super) priority: i32,
+    pub(super) read_compacted: bool,
 }
 
 /// A consumer of one topic or partition.
@@ -44,6 +46,8 @@ pub(super) struct Part {
     arrived: Arc<Notify>,
     /// The keeper has something to do.
     keeper: Notify,
+    /// The server has said that the topic was terminated, and that there is nothing more.
+    ended: AtomicBool,
 }
 
 struct State {
@@ -67,7 +71,7 @@ impl Route<ToConsumer> for Attachment {
         let epoch = self.epoch;
         self.part.act(|state| match event {
             ToConsumer::Message(message, block) => state.core.message(epoch, message, block, &mut state.effects),
-            ToConsumer::EndOfTopic => debug!(topic = %self.part.topic, "the end of the terminated topic"),
+            ToConsumer::EndOfTopic => self.part.ended.store(true, Ordering::Relaxed),
             ToConsumer::Gone => {
                 state.gone = Some(epoch);
                 state.core.disconnected(epoch, &mut state.effects);
@@ -98,6 +102,7 @@ impl Part {
             }),
             arrived,
             keeper: Notify::new(),
+            ended: AtomicBool::new(false),
         });
         let epoch = AtomicU64::new(0);
         let attempt = || part.connect(client, epoch.fetch_add(1, Ordering::Relaxed));
@@ -106,8 +111,23 @@ impl Part {
         Ok(part)
     }
 
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.load(Ordering::Relaxed)
+    }
+
     pub(super) fn topic(&self) -> &str {
         &self.topic
+    }
+
+    pub(super) async fn last_message_id(&self) -> Result<Id, RequestError> {
+        let Some(connection) = self.state.lock().connection.clone() else {
+            return Err(RequestError::Lost { address: self.topic.to_string() });
+        };
+        let ask = |request_id| CommandGetLastMessageId { consumer_id: self.consumer_id, request_id };
+        match connection.request(ask).await? {
+            Command::GetLastMessageIdResponse(answer) => Ok(Id::from(&answer.last_message_id)),
+            _ => Err(connection.unexpected()),
+        }
     }
 
     pub(super) fn next(&self) -> Option<Result<Message, ReceiveError>> {
@@ -138,12 +158,26 @@ impl Part {
         })
     }
 
-    pub(super) async fn acknowledge_confirmed(&self, id: MessageId) -> Result<(), AckError> {
-        let (commands, connection) = self.act(|state| {
-            state.core.acknowledge(id, || now().instant, &mut Vec::new());
-            (state.core.take_acks(), state.connection.clone())
+    pub(super) async fn acknowledge_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
+        self.confirmed(|core| core.acknowledge_now(id, || now().instant)).await
+    }
+
+    pub(super) async fn acknowledge_cumulative_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
+        self.confirmed(|core| core.acknowledge_cumulative_now(id, || now().instant)).await
+    }
+
+    async fn confirmed(
+        &self,
+        acknowledge: impl FnOnce(&mut Core) -> Option<(Acknowledged, Vec<AckCommand>)>,
+    ) -> Result<Acknowledged, AckError> {
+        let taken = self.act(|state| {
+            if state.core.is_closed() {
+                return Err(AckError::Closed);
+            }
+            let lost = RequestError::Lost { address: self.topic.to_string() };
+            acknowledge(&mut state.core).zip(state.connection.clone()).ok_or(lost.into())
         });
-        let connection = connection.ok_or(RequestError::Lost { address: self.topic.to_string() })?;
+        let ((outcome, commands), connection) = taken?;
         for command in commands {
             let answer = connection
                 .request(|request_id| CommandAck { request_id: Some(request_id), ..self.ack_command(command) })
@@ -157,7 +191,7 @@ impl Part {
                 _ => return Err(connection.unexpected().into()),
             }
         }
-        Ok(())
+        Ok(outcome)
     }
 
     pub(super) fn redeliver_all(&self) {
@@ -216,7 +250,7 @@ impl Part {
             return result;
         }
         let mut arrived = false;
-        let State { connection, effects, wake_at, .. } = &mut *state;
+        let State { core, connection, effects, wake_at, .. } = &mut *state;
         for effect in effects.drain(..) {
             let command: Command = match effect {
                 Effect::Flow { permits } => {
@@ -231,7 +265,7 @@ impl Part {
                 Effect::Redeliver(message_ids) => CommandRedeliverUnacknowledgedMessages {
                     consumer_id: self.consumer_id,
                     message_ids,
-                    ..Default::default()
+                    consumer_epoch: core.rewinds(),
                 }
                 .into(),
                 Effect::Arrived => {
@@ -266,7 +300,10 @@ impl Part {
         if !connection.add_consumer(self.consumer_id, attachment) {
             return Err(connection.lost());
         }
-        let start_message_id = self.state.lock().core.start();
+        let (start_message_id, consumer_epoch) = {
+            let state = self.state.lock();
+            (state.core.start(), state.core.rewinds())
+        };
         let initial = match self.subscribing.initial_position {
             InitialPosition::Latest => command_subscribe::InitialPosition::Latest,
             InitialPosition::Earliest => command_subscribe::InitialPosition::Earliest,
@@ -281,6 +318,9 @@ impl Part {
             durable: Some(start_message_id.is_none()),
             start_message_id,
             initial_position: Some(initial as i32),
+            read_compacted: Some(self.subscribing.read_compacted),
+            priority_level: Some(self.subscribing.priority),
+            consumer_epoch,
             ..Default::default()
         };
         match connection.request(ask).await {
@@ -295,7 +335,7 @@ impl Part {
                 return false;
             }
             state.connection = Some(connection.clone());
-            state.core.connected(epoch, &mut state.effects);
+            state.core.connected(epoch, consumer_epoch, &mut state.effects);
             true
         });
         if up {

@@ -205,7 +205,7 @@ impl<W> Core<W> {
         let sequence_id = self.next_sequence_id;
         self.next_sequence_id += 1;
         match self.rules.batching {
-            Some(batching) if message.deliver_at_ms.is_none() => {
+            Some(batching) if !message.stands_alone() => {
                 self.push_to_batch(batching, limit_bytes, sequence_id, message, waiter, clock, out);
             }
             _ => {
@@ -282,6 +282,9 @@ impl<W> Core<W> {
             ordering_key: message.ordering_key,
             event_time: message.event_time_ms,
             deliver_at_time: message.deliver_at_ms.and_then(|at| i64::try_from(at).ok()),
+            null_value: message.is_null.then_some(true),
+            replicate_to: message.replicate_to,
+            schema_version: message.schema_version.map(|version| version.to_be_bytes().to_vec().into()),
             ..self.metadata(sequence_id, now)
         };
         let body_bytes = message.payload.len();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pulsar_proto::proto::CompressionType;
+use pulsar_proto::proto::{CompressionType, Schema};
 use pulsar_proto::{MessageId as Id, TopicName};
 use rand::Rng;
 use tokio::sync::futures::Notified;
@@ -41,6 +41,8 @@ pub struct ProducerOptions {
     pub max_pending_bytes: usize,
     /// `None`: wait for ever.
     pub send_timeout: Option<Duration>,
+    /// Registered with the topic, or refused by the server; `None`: bytes.
+    pub schema: Option<Schema>,
     /// Told every outcome, in order for each partition, from the task that learned of it: must return at once and must not
     /// call the producer.
     pub on_receipt: Option<Arc<OnReceipt>>,
@@ -59,6 +61,7 @@ impl Default for ProducerOptions {
             max_pending_messages: 1000,
             max_pending_bytes: 64 << 20,
             send_timeout: Some(Duration::from_secs(30)),
+            schema: None,
             on_receipt: None,
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use pulsar_proto::proto::{CommandCloseProducer, CommandProducer};
+use pulsar_proto::proto::{CommandCloseProducer, CommandProducer, Schema};
 use pulsar_proto::{Command, MessageId as Id, TopicName};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
@@ -29,6 +29,7 @@ pub(super) struct Part {
     producer_id: u64,
     /// Chosen by the application; the server's is in the core.
     given_name: Option<String>,
+    schema: Option<Schema>,
     on_receipt: Option<Arc<OnReceipt>>,
     state: Mutex<State>,
     /// Something has its outcome: there may be room, a flush may be over.
@@ -96,6 +97,7 @@ impl Part {
             index,
             producer_id: rules.producer_id,
             given_name: options.name.clone(),
+            schema: options.schema.clone(),
             on_receipt: options.on_receipt.clone(),
             state: Mutex::new(State {
                 core: Core::new(rules),
@@ -246,6 +248,7 @@ impl Part {
             producer_name: self.given_name.clone().or(known),
             user_provided_producer_name: Some(self.given_name.is_some()),
             epoch: Some(epoch),
+            schema: self.schema.clone(),
             ..Default::default()
         };
         let success = match connection.request(ask).await {

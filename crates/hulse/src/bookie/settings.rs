@@ -9,7 +9,7 @@ use bookie_server::cluster::Layout;
 use bookie_server::identity::IdentitySettings;
 use bookie_server::wire::{TlsConfig, WireConfig};
 use bookkeeper_proto::{LedgerManager, LedgersRoot};
-use ledger::remote::{RemoteConfig, RemoteTls, RemoteTlsError, RemoteTlsFiles};
+use ledger::remote::{RemoteConfig, RemoteTlsFiles, TlsError};
 use metadata::{Address, AddressError, ConnectOptions, ServiceUri};
 use thiserror::Error;
 
@@ -35,6 +35,8 @@ pub(crate) enum SettingsError {
          a bookie alone"
     )]
     NoMetadata,
+    #[error("onlySecureClientsAllowed=true needs TLS: set tlsProviderFactoryClass and its files")]
+    NobodySecure,
     #[error("metadataServiceUri or zkServers is not right")]
     Metadata(#[from] AddressError),
     #[error("metadataServiceUri names the root `{root}`: expected an absolute path other than `/`, such as /ledgers")]
@@ -46,7 +48,7 @@ pub(crate) enum SettingsError {
     #[error("{key} is not set, but tlsProviderFactoryClass asks for TLS")]
     NoTlsFile { key: &'static str },
     #[error("other bookies cannot be reached with TLS")]
-    RemoteTls(#[from] RemoteTlsError),
+    RemoteTls(#[from] TlsError),
 }
 
 /// What is rewritten when. `at_once`: the sorted tier lies on other disks than the log.
@@ -111,7 +113,7 @@ pub(crate) fn remote_config(keys: &Keys) -> Result<RemoteConfig, SettingsError> 
             .map(PathBuf::from)
             .zip(first([&keys.client_key_store, &keys.tls_key_store])),
     };
-    Ok(RemoteConfig { tls: Some(RemoteTls::from_files(&files)?), ..RemoteConfig::default() })
+    Ok(RemoteConfig { tls: Some(files.open()?), ..RemoteConfig::default() })
 }
 
 fn uses_tls(keys: &Keys) -> Result<bool, SettingsError> {
@@ -122,9 +124,9 @@ fn uses_tls(keys: &Keys) -> Result<bool, SettingsError> {
     Ok(uses_tls)
 }
 
-fn tls(keys: &Keys) -> Result<Option<TlsConfig>, SettingsError> {
+pub(super) fn tls(keys: &Keys) -> Result<Option<TlsConfig>, SettingsError> {
     if !uses_tls(keys)? {
-        return Ok(None);
+        return if keys.only_secure_clients.0 == Some(true) { Err(SettingsError::NobodySecure) } else { Ok(None) };
     }
     let needed = |key, text: &str| match text {
         "" => Err(SettingsError::NoTlsFile { key }),
@@ -135,6 +137,9 @@ fn tls(keys: &Keys) -> Result<Option<TlsConfig>, SettingsError> {
         key: needed("tlsKeyStore", &keys.tls_key_store)?,
         trusted: set(&keys.tls_trust_store).map(PathBuf::from),
         require_client_certificate: keys.tls_client_authentication,
+        is_required: keys.only_secure_clients.0.unwrap_or(keys.tls_client_authentication),
+        versions: keys.tls_protocols.clone(),
+        ciphers: keys.tls_ciphers.clone(),
         refresh: config::limit(keys.tls_refresh_seconds).map(|seconds| Duration::from_secs(u64::from(seconds))),
     }))
 }
@@ -192,6 +197,8 @@ impl Site {
             connecting: ConnectOptions {
                 session_timeout: Duration::from_millis(u64::from(keys.zk_timeout.0)),
                 max_packet_bytes: keys.max_packet_bytes.0 as usize,
+                config_path: set(&keys.metadata_store_config_path).map(Into::into),
+                private_nodes: keys.zk_enable_security,
                 ..ConnectOptions::default()
             },
             metadata,

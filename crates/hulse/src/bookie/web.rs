@@ -1,9 +1,12 @@
 //! The HTTP ports of a bookie: admin pages, and metrics where the original's configuration wants them on a port of their own.
 
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::path::PathBuf;
+use std::time::Duration;
 
 use bookie_server::http::{self, Family, Kind, Metric, Router};
 use thiserror::Error;
+use tls::{Clients, Identity, ServerSettings, ServerTls, Speaking, TlsError};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -14,6 +17,8 @@ use crate::samples;
 /// Ports that are taken and not served yet.
 pub(crate) struct Doors {
     admin: Option<TcpListener>,
+    /// Of the admin pages.
+    tls: Option<ServerTls>,
     metrics: Option<TcpListener>,
 }
 
@@ -22,17 +27,20 @@ pub(crate) struct Web {
     /// Of the admin pages.
     pub(crate) address: Option<SocketAddr>,
     stop: watch::Sender<bool>,
-    tasks: Vec<JoinHandle<std::io::Result<()>>>,
+    tasks: Vec<JoinHandle<()>>,
 }
 
 /// Why a port cannot be had.
 #[derive(Debug, Error)]
-#[error("cannot listen on {host}:{port} ({key}); another program may use the port: choose one with --set {key}=PORT")]
-pub(crate) struct WebError {
-    key: &'static str,
-    host: String,
-    port: u16,
-    source: std::io::Error,
+pub(crate) enum WebError {
+    #[error(
+        "cannot listen on {host}:{port} ({key}); another program may use the port: choose one with --set {key}=PORT"
+    )]
+    Listen { key: &'static str, host: String, port: u16, source: std::io::Error },
+    #[error("httpServerTlsEnable needs httpServerKeyStorePath: certificate and private key in one PEM file")]
+    NoFile,
+    #[error("cannot serve the admin pages over HTTPS")]
+    Tls(#[from] TlsError),
 }
 
 impl Doors {
@@ -44,6 +52,7 @@ impl Doors {
         let metrics =
             || listen("prometheusStatsHttpPort", &keys.prometheus_stats_http_address, keys.prometheus_stats_http_port);
         Ok(Doors {
+            tls: keys.http_server_tls.then(|| tls(keys)).transpose()?,
             admin: keys.http_server_enabled.then(admin).transpose()?,
             metrics: own_port.then(metrics).transpose()?,
         })
@@ -63,11 +72,11 @@ impl Doors {
         let mut tasks = Vec::new();
         if let Some(listener) = self.admin {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            tasks.push(tokio::spawn(http::serve(listener, pages, stopped())));
+            tasks.push(tokio::spawn(http::serve(listener, self.tls, pages, stopped())));
         }
         if let Some(listener) = self.metrics {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            tasks.push(tokio::spawn(http::serve(listener, metrics, stopped())));
+            tasks.push(tokio::spawn(http::serve(listener, None, metrics, stopped())));
         }
         Ok(Web { address, stop, tasks })
     }
@@ -81,12 +90,28 @@ impl Web {
         for task in self.tasks {
             let abort = task.abort_handle();
             match tokio::time::timeout(PATIENCE, task).await {
-                Ok(Ok(Ok(()))) => {}
-                Ok(problem) => warn!(?problem, "the admin pages ended early"),
+                Ok(Ok(())) => {}
+                Ok(Err(problem)) => warn!(?problem, "the admin pages ended early"),
                 Err(_) => abort.abort(),
             }
         }
     }
+}
+
+fn tls(keys: &Keys) -> Result<ServerTls, WebError> {
+    if keys.http_server_identity.is_empty() {
+        return Err(WebError::NoFile);
+    }
+    let file = PathBuf::from(&keys.http_server_identity);
+    let trusted = (!keys.http_server_trusted.is_empty()).then(|| PathBuf::from(&keys.http_server_trusted));
+    Ok(ServerTls::new(ServerSettings {
+        identity: Identity { certificates: file.clone(), key: file },
+        clients: if trusted.is_some() { Clients::Required } else { Clients::Wanted },
+        trusted,
+        speaking: Speaking::default(),
+        refresh: Some(Duration::from_secs(300)),
+        protocols: vec![b"http/1.1".to_vec()],
+    })?)
 }
 
 fn listen(key: &'static str, host: &str, port: u16) -> Result<TcpListener, WebError> {
@@ -97,7 +122,7 @@ fn listen(key: &'static str, host: &str, port: u16) -> Result<TcpListener, WebEr
         listener.set_nonblocking(true)?;
         Ok(listener)
     };
-    open().map_err(|source| WebError { key, host: host.to_owned(), port, source })
+    open().map_err(|source| WebError::Listen { key, host: host.to_owned(), port, source })
 }
 
 /// What the system knows of this process.

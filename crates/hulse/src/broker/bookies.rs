@@ -13,6 +13,7 @@ use ledger::{Ledgers, LedgersConfig, Speculation, Verify};
 use metadata::MetadataError;
 use rand::SeedableRng;
 use thiserror::Error;
+use tls::ClientTls;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::warn;
@@ -48,6 +49,7 @@ pub(super) async fn connect(
     host: &str,
     serving: &Serving,
     keys: &Keys,
+    tls: Option<ClientTls>,
     budget: &Budget,
 ) -> Result<Bookies, BookiesError> {
     let root = LedgersRoot::default();
@@ -61,6 +63,7 @@ pub(super) async fn connect(
         read_timeout: timeout,
         max_add_bytes: budget.publish_buffer,
         max_read_bytes: budget.reads,
+        tls,
         max_frame_bytes: serving.max_message_size.0 as usize + HEADERS_BYTES,
         ..RemoteConfig::default()
     };

@@ -1,5 +1,6 @@
 //! The metadata of a cluster: one store, or up to three for what it shares with other clusters and with its bookies.
 
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,11 +50,21 @@ impl Stores {
             session_timeout: Duration::from_millis(u64::from(keys.metadata_store_session_timeout_ms.0)),
             operation_timeout: Duration::from_secs(u64::from(keys.metadata_store_operation_timeout_seconds.0)),
             max_packet_bytes: keys.max_packet_bytes.0 as usize,
+            private_nodes: keys.zk_enable_security,
             ..ConnectOptions::default()
         };
         let mut open: Vec<(Address, Arc<dyn MetadataStore>)> = Vec::new();
-        for address in [&site.metadata, &site.configuration, &site.bookkeeper.store] {
+        let own = keys.metadata_store_config_path.as_str();
+        // The store of the bookies has no such key of its own.
+        let of_bookies = if discriminant(&site.bookkeeper.store) == discriminant(&site.metadata) { own } else { "" };
+        for (address, file) in [
+            (&site.metadata, own),
+            (&site.configuration, &keys.configuration_store_config_path),
+            (&site.bookkeeper.store, of_bookies),
+        ] {
             if open.iter().all(|(known, _)| known != address) {
+                let options =
+                    ConnectOptions { config_path: (!file.is_empty()).then(|| file.into()), ..options.clone() };
                 let store = metadata::connect(address, &options).await;
                 let store = store.map_err(|source| StoresError::Connect { address: address.clone(), source })?;
                 open.push((address.clone(), store));

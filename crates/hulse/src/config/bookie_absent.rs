@@ -13,6 +13,7 @@ pub(crate) enum Absent {
     Unknown(Option<&'static str>),
 }
 
+pub(super) const OF_OTHERS: &str = "it is about brokers or clients";
 const JAVA: &str = "it tunes the Java virtual machine, its buffers or Netty";
 const JOURNAL: &str = "the log commits whatever waits, without delays, files or buffers to tune; every add is durable before it is acknowledged";
 const ENTRY_LOG: &str = "entries are stored once, in segments of the log; there are no entry log files, index files or caches of them to tune";
@@ -58,12 +59,6 @@ const TABLE: &[(&str, &str, Absent)] = &[
         ),
     ),
     ("sanityCheckMetricsEnabled", "false", Absent::NotThere("ask /api/v1/bookie/sanity instead")),
-    ("tlsEnabledProtocols", "", Absent::Needless("TLS 1.2 and 1.3 are offered")),
-    (
-        "tlsEnabledCipherSuites",
-        "",
-        Absent::Needless("the ciphers of TLS 1.2 and 1.3 without known weaknesses are offered"),
-    ),
     ("tlsProvider", "", Absent::Needless("there is one implementation of TLS")),
     ("tlsTrustStoreType", "", Absent::Needless("tlsKeyStoreType counts for all files")),
     ("tlsTrustStorePasswordPath", "", Absent::Needless("certificates in PEM have no password")),
@@ -181,7 +176,7 @@ pub(super) fn of(key: &str, value: &str) -> Absent {
         return Absent::Unknown(original::nearest(key));
     }
     let family = FAMILIES.iter().find(|(beginning, _)| key.starts_with(beginning));
-    Absent::Needless(family.map_or("it is about brokers or clients", |(_, why)| why))
+    Absent::Needless(family.map_or(OF_OTHERS, |(_, why)| why))
 }
 
 #[cfg(test)]
@@ -204,7 +199,7 @@ mod tests {
         check("auditorLedgerVerificationPercentage", "60", "not there");
         check("auditorLedgerVerificationPercentage", "0", "needless");
         check("bookieAuthProviderFactoryClass", "", "needless");
-        check("zkEnableSecurity", "false", "needless");
+        check("permittedStartupUsers", "", "needless");
         check("managedLedgerDefaultAckQuorum", "1", "needless");
         check("bookiePrt", "3181", "bookiePort");
         check("nonsense", "", "unknown");

@@ -1,6 +1,7 @@
 //! The keys of `hulse bookie`, as in the original's bookkeeper.conf.
 
 use super::table::{AtLeastOne, Host, Parse, Threshold, keys};
+use super::tls_keys::Switch;
 
 /// Folders, separated by commas.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,6 +103,8 @@ keys! {
     "zkLedgersRootPath" zk_ledgers_root_path: String = "/ledgers", "path", "belongs to zkServers";
     "ledgerManagerFactoryClass" ledger_manager_factory_class: String = "", "class", "belongs to zkServers: layout of the tree of ledgers; empty: what the cluster's LAYOUT says";
     "zkTimeout" zk_timeout: AtLeastOne = "10000", "ms", "metadata session: how long this bookie stays listed without a word, and how long a start waits for its former registration to go";
+    "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "certificates and login for the metadata store: YAML for etcd, the properties of its client for ZooKeeper";
+    "zkEnableSecurity" zk_enable_security: bool = "false", "", "new nodes of ZooKeeper are only for those who log in as this process does";
     "jute.maxbuffer" max_packet_bytes: AtLeastOne = "10485760", "bytes", "that a request to ZooKeeper may have, with the value that it writes; the servers have a limit of the same name, by default of 1048575";
     "journalDirectories" journal_directories: Folders = "", "folders", "the log, one folder for each disk; empty: journalDirectory";
     "journalDirectory" journal_directory: Folders = "data/bookkeeper/journal", "folder", "older form of the same";
@@ -111,6 +114,9 @@ keys! {
     "allowMultipleDirsUnderSameDiskPartition" allow_folders_on_same_disk: bool = "true", "", "several journal or ledger folders may lie on one file system";
     "httpServerEnabled" http_server_enabled: bool = "false", "", "admin pages over HTTP";
     "httpServerPort" http_server_port: u16 = "8080", "port", "of the admin pages and metrics";
+    "httpServerTlsEnable" http_server_tls: bool = "false", "", "the admin pages are served over HTTPS only";
+    "httpServerKeyStorePath" http_server_identity: String = "", "file", "certificate and private key for them, in one PEM file (the original: a key store)";
+    "httpServerTrustStorePath" http_server_trusted: String = "", "file", "authorities of those who may read them, in PEM; empty: everybody may";
     "httpServerHost" http_server_host: Host = "0.0.0.0", "address", "where the admin pages listen; they have no authentication";
     "gcWaitTime" gc_wait_time: Interval = "600000", "ms", "between looks at which ledgers were deleted; 0: never";
     "gcOverreplicatedLedgerWaitTime" gc_overreplicated_ledger_wait_time: Interval = "86400000", "ms", "between looks for closed ledgers that no longer name this bookie; 0: never";
@@ -172,6 +178,9 @@ keys! {
     "clientTrustStore" client_trust_store: String = "", "file", "authorities of other bookies' certificates, for auto-recovery and admin pages, which reach them with TLS if tlsProviderFactoryClass is set; empty: tlsTrustStore";
     "clientKeyStore" client_key_store: String = "", "file", "the private key for bookies that ask for a certificate; empty: tlsKeyStore";
     "tlsClientAuthentication" tls_client_authentication: bool = "false", "", "refuse clients without a certificate of these authorities";
+    "onlySecureClientsAllowed" only_secure_clients: Switch = "", "", "refuse clients that do not switch to TLS; empty: as tlsClientAuthentication (not in the original)";
+    "tlsEnabledProtocols" tls_protocols: String = "", "", "that the bookie's port offers: TLSv1.3, TLSv1.2; empty: both";
+    "tlsEnabledCipherSuites" tls_ciphers: String = "", "", "the same of ciphers, with commas; empty: all without known weaknesses";
     "tlsCertFilesRefreshDurationSeconds" tls_refresh_seconds: u32 = "0", "s", "how often the files are looked at again; 0: never";
     "statsProviderClass" stats_provider_class: String = "", "class", "org.apache.bookkeeper.stats.prometheus.PrometheusMetricsProvider: metrics on a port of their own, unless httpServerEnabled";
     "prometheusStatsHttpEnable" prometheus_stats_http_enable: bool = "true", "", "false: not on a port of their own";

@@ -39,16 +39,21 @@ keys! {
     /// The other keys that `hulse broker` acts on.
     Cluster;
     "clusterName" cluster_name: String = "", "", "the cluster this broker belongs to, as `hulse initialize-cluster-metadata` was told; has to be set";
-    "metadataStoreUrl" metadata_store_url: String = "", "url", "where the cluster's metadata are: zk:host:2181,host:2181 or etcd:http://host:2379; has to be set";
+    "metadataStoreUrl" metadata_store_url: String = "", "url", "where the cluster's metadata are: zk:host:2181,host:2181, etcd:http://host:2379 or etcd:https://host:2379; has to be set";
     "zookeeperServers" zookeeper_servers: String = "", "host:port,…", "older form of the same";
     "configurationMetadataStoreUrl" configuration_metadata_store_url: String = "", "url", "where tenants, namespaces and clusters are, if several clusters share them; empty: as metadataStoreUrl";
     "configurationStoreServers" configuration_store_servers: String = "", "host:port,…", "older form of the same";
     "metadataStoreSessionTimeoutMillis" metadata_store_session_timeout_ms: AtLeastOne = "30000", "ms", "without a word of this broker for so long, its topics go to others; servers round it into bounds of their own";
     "metadataStoreOperationTimeoutSeconds" metadata_store_operation_timeout_seconds: AtLeastOne = "30", "s", "how long one read or write of metadata may take";
+    "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "certificates and login for the metadata store: YAML for etcd, the properties of its client for ZooKeeper";
+    "configurationStoreConfigPath" configuration_store_config_path: String = "", "file", "the same for a configuration store at another address";
+    "zkEnableSecurity" zk_enable_security: bool = "false", "", "new nodes of ZooKeeper are only for those who log in as this process does";
     "jute.maxbuffer" max_packet_bytes: AtLeastOne = "10485760", "bytes", "that a request to ZooKeeper may have, with the value that it writes; the servers have a limit of the same name, by default of 1048575";
     "bookkeeperMetadataServiceUri" bookkeeper_metadata_service_uri: String = "", "uri", "where the bookies register, if elsewhere: zk+hierarchical://host:2181/ledgers or metadata-store: with a url; empty: in metadataStoreUrl";
-    "bindAddress" bind_address: BindAddress = "0.0.0.0", "address", "where to listen; there is no authentication yet";
+    "bindAddress" bind_address: BindAddress = "0.0.0.0", "address", "where to listen";
     "advertisedAddress" advertised_address: Host = "", "host", "host that clients and other brokers are told; empty: the name of this machine, or the address it is bound to";
+    "transactionCoordinatorEnabled" transactions: bool = "false", "", "clients may produce and acknowledge in transactions; to be the same on all brokers";
+    "webSocketServiceEnabled" web_sockets: bool = "false", "", "producers, consumers and readers over WebSockets, below /ws of the HTTP port";
     "managedLedgerDefaultEnsembleSize" ensemble_size: AtLeastOne = "2", "bookies", "that the entries of a ledger are spread over";
     "managedLedgerDefaultWriteQuorum" write_quorum: AtLeastOne = "2", "bookies", "that get each entry; up to the ensemble size";
     "managedLedgerDefaultAckQuorum" ack_quorum: AtLeastOne = "2", "bookies", "that must have an entry before its producer gets a receipt; up to the write quorum";

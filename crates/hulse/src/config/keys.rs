@@ -1,10 +1,12 @@
 //! What clients are served with, by `hulse standalone` and `hulse broker` alike; and the keys of the former alone.
 
 use std::collections::BTreeMap;
+use std::net::{SocketAddr, ToSocketAddrs};
 
 use broker::Listener;
 use broker::door::{BacklogPolicy, SchemaCompatibility};
 
+use super::authorization::{Provider, Roles};
 use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, Threshold, keys};
 
 /// Bytes of one message.
@@ -84,6 +86,38 @@ impl Parse for QuotaPolicy {
     }
 }
 
+/// Ports beside the usual ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Bindings(pub(crate) Vec<Binding>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Binding {
+    pub(crate) listener: String,
+    pub(crate) address: SocketAddr,
+    pub(crate) is_web: bool,
+    pub(crate) is_secured: bool,
+}
+
+impl Parse for Bindings {
+    const EXPECTED: &'static str = Listeners::EXPECTED;
+    fn parse(text: &str) -> Option<Self> {
+        let one = |item: &str| {
+            let (listener, url) = item.split_once(':')?;
+            let (scheme, place) = url.split_once("://")?;
+            let (is_web, is_secured) = match scheme {
+                "pulsar" => (false, false),
+                "pulsar+ssl" => (false, true),
+                "http" => (true, false),
+                "https" => (true, true),
+                _ => return None,
+            };
+            let address = place.to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6)?;
+            Some(Binding { listener: listener.to_owned(), address, is_web, is_secured })
+        };
+        text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(one).collect::<Option<_>>().map(Self)
+    }
+}
+
 /// Addresses of a broker by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Listeners {
@@ -149,6 +183,7 @@ keys! {
     "brokerServicePort" broker_service_port: u16 = "6650", "port", "binary protocol; 0 takes a free port";
     "webServicePort" web_service_port: u16 = "8080", "port", "admin REST, health and metrics over HTTP; 0 takes a free port";
     "advertisedListeners" advertised_listeners: Listeners = "", "name:url,…", "further addresses that clients may ask for by name, as external:pulsar://pulsar.example.com:6650; the first is also told to those that ask for none";
+    "bindAddresses" bind_addresses: Bindings = "", "name:url,…", "further ports, as external:pulsar://0.0.0.0:16650; clients of the binary protocol there are told the advertised listener of that name. Limits of connections count for each name";
     "internalListenerName" internal_listener_name: String = "", "name", "the one of them that is told to those; empty: the first";
     "numIOThreads" num_io_threads: u32 = "0", "threads", "shards that own topics and connections; 0: one per core";
     "maxMessageSize" max_message_size: MessageBytes = "5242880", "bytes", "largest message, metadata included";
@@ -174,11 +209,28 @@ keys! {
     "maxNamespacesPerTenant" max_namespaces_per_tenant: u32 = "0", "namespaces", "more are not created; 0: no limit";
     "maxTopicsPerNamespace" max_topics_per_namespace: u32 = "0", "topics", "more are not created, partitions counted one by one; 0: no limit; a policy of namespaces, too";
     "maxNumPartitionsPerPartitionedTopic" max_partitions_per_topic: u32 = "0", "partitions", "more are refused; 0: no limit";
+    "maxPublishRatePerTopicInMessages" max_publish_rate_per_topic_msgs: i64 = "0", "messages/s", "that the producers of a topic may send together; who sends more waits; 0: no limit; a policy of namespaces, too";
+    "maxPublishRatePerTopicInBytes" max_publish_rate_per_topic_bytes: i64 = "0", "bytes/s", "the same in bytes";
+    "brokerPublisherThrottlingMaxMessageRate" max_publish_rate_msgs: i64 = "0", "messages/s", "that all producers may send together; 0: no limit";
+    "brokerPublisherThrottlingMaxByteRate" max_publish_rate_bytes: i64 = "0", "bytes/s", "the same in bytes";
+    "dispatchThrottlingRateInMsg" dispatch_rate_msgs: i64 = "0", "messages/s", "that all consumers are sent together; 0: no limit";
+    "dispatchThrottlingRateInByte" dispatch_rate_bytes: i64 = "0", "bytes/s", "the same in bytes";
+    "dispatchThrottlingRatePerTopicInMsg" dispatch_rate_per_topic_msgs: i64 = "0", "messages/s", "that the consumers of a topic are sent together; 0: no limit; a policy of namespaces, too";
+    "dispatchThrottlingRatePerTopicInByte" dispatch_rate_per_topic_bytes: i64 = "0", "bytes/s", "the same in bytes";
+    "dispatchThrottlingRatePerSubscriptionInMsg" dispatch_rate_per_subscription_msgs: i64 = "0", "messages/s", "that the consumers of a subscription are sent together; 0: no limit; a policy of namespaces, too";
+    "dispatchThrottlingRatePerSubscriptionInByte" dispatch_rate_per_subscription_bytes: i64 = "0", "bytes/s", "the same in bytes";
+    "dispatchThrottlingRateRelativeToPublishRate" dispatch_rate_is_relative: bool = "false", "", "the limits of topics and subscriptions come on top of what is published";
+    "dispatchThrottlingOnBatchMessageEnabled" dispatch_rate_counts_batches: bool = "false", "", "a batch counts as one message for the limits of sending to consumers";
+    "dispatchThrottlingOnNonBacklogConsumerEnabled" dispatch_rate_without_backlog: bool = "true", "", "those limits also hold for subscriptions with fewer than 1000 entries before them";
+    "subscribeThrottlingRatePerConsumer" subscribe_rate: i64 = "0", "attempts", "of one consumer to subscribe to a topic within the next; more are refused; 0: no limit; a policy of namespaces, too";
+    "subscribeRatePeriodPerConsumerInSecond" subscribe_rate_period: AtLeastOne = "30", "s", "how long attempts are counted together";
     "maxProducersPerTopic" max_producers_per_topic: u32 = "0", "producers", "more are refused; 0: no limit; a policy of namespaces, too";
     "maxConsumersPerTopic" max_consumers_per_topic: u32 = "0", "consumers", "the same for consumers";
     "maxConsumersPerSubscription" max_consumers_per_subscription: u32 = "0", "consumers", "the same for one subscription";
     "maxSubscriptionsPerTopic" max_subscriptions_per_topic: u32 = "0", "subscriptions", "more are refused; 0: no limit; a policy of namespaces, too";
     "subscriptionTypesEnabled" subscription_types_enabled: SubscriptionTypes = "Exclusive,Shared,Failover,Key_Shared", "", "types that consumers may ask for; a policy of namespaces, too";
+    "failureDomainsEnabled" failure_domains_enabled: bool = "false", "", "namespaces of an anti-affinity group go to different failure domains, not only to different brokers";
+    "enablePackagesManagement" enable_packages_management: bool = "false", "", "packages can be uploaded and downloaded, each within `httpMaxRequestSize`";
     "forceDeleteTenantAllowed" force_delete_tenant_allowed: bool = "false", "", "a tenant may be deleted together with its namespaces and topics";
     "forceDeleteNamespaceAllowed" force_delete_namespace_allowed: bool = "false", "", "a namespace may be deleted together with its topics";
     "backlogQuotaCheckEnabled" is_backlog_quota_check_enabled: bool = "true", "", "backlogs are checked against their quotas now and then; else only when a producer comes";
@@ -198,14 +250,21 @@ keys! {
     "brokerDeduplicationSnapshotFrequencyInSeconds" deduplication_snapshot_frequency_in_seconds: u32 = "120", "s", "how often that time is looked at; 0: never";
     "brokerDeduplicationMaxNumberOfProducers" deduplication_max_number_of_producers: AtLeastOne = "10000", "producers", "of a topic that are remembered; those unused for longest are forgotten";
     "brokerDeduplicationProducerInactivityTimeoutMinutes" deduplication_producer_inactivity_timeout_minutes: AtLeastOne = "360", "min", "how long a producer that has left is remembered";
+    "brokerServiceCompactionThresholdInBytes" compaction_threshold_in_bytes: i64 = "0", "bytes", "a topic is compacted when so much has come since the last time; 0: only when somebody asks for it; a policy of namespaces, too";
+    "brokerServiceCompactionMonitorIntervalInSeconds" compaction_monitor_interval_in_seconds: AtLeastOne = "60", "s", "how often that is looked at";
+    "topicCompactionRetainNullKey" topic_compaction_retain_null_key: bool = "false", "", "compacted topics keep messages without a key";
     "statsUpdateFrequencyInSecs" stats_update_frequency_in_secs: AtLeastOne = "60", "s", "how long rates are measured over";
     "exposeTopicLevelMetricsInPrometheus" expose_topic_level_metrics: bool = "true", "", "/metrics has series for each topic and subscription; else one sum for each namespace";
     "exposeConsumerLevelMetricsInPrometheus" expose_consumer_level_metrics: bool = "false", "", "and for each consumer";
+    "exposeBundlesMetricsInPrometheus" expose_bundles_metrics: bool = "false", "", "series with the load of each bundle";
     "exposeProducerLevelMetricsInPrometheus" expose_producer_level_metrics: bool = "false", "", "and for each producer";
     "exposePublisherStats" expose_publisher_stats: bool = "true", "", "statistics of topics show their producers";
+    "topicLevelPoliciesEnabled" topic_level_policies_enabled: bool = "true", "", "topics may have policies of their own, beside those of their namespace";
     "schemaCompatibilityStrategy" schema_compatibility_strategy: SchemaStrategy = "FULL", "", "what a new version of a schema must fulfil, where the namespace does not say";
     "isAllowAutoUpdateSchemaEnabled" is_allow_auto_update_schema_enabled: bool = "true", "", "producers may bring new versions of a schema, where the namespace does not say";
+    "encryptionRequireOnProducer" encryption_required: bool = "false", "", "topics take encrypted messages only, whatever their namespace says";
     "isSchemaValidationEnforced" is_schema_validation_enforced: bool = "false", "", "a topic with a schema takes no producers without one";
+    "maxActiveTransactionsPerCoordinator" max_active_transactions: u32 = "0", "transactions", "that may be open at the same time; 0: no limit";
     "acknowledgmentAtBatchIndexLevelEnabled" batch_index_acks: bool = "false", "", "remember which messages of a batch were acknowledged";
     "maxUnackedMessagesPerConsumer" max_unacked_messages_per_consumer: u32 = "50000", "messages", "a shared consumer with more gets none until it acknowledges; 0: no limit";
     "maxUnackedMessagesPerSubscription" max_unacked_messages_per_subscription: u32 = "200000", "messages", "the same for a shared subscription; 0: no limit";
@@ -214,6 +273,7 @@ keys! {
     "dispatcherMaxRoundRobinBatchSize" dispatcher_max_round_robin_batch_size: AtLeastOne = "20", "entries", "most entries to one shared consumer before the next has its turn";
     "delayedDeliveryEnabled" delayed_delivery_enabled: bool = "true", "", "messages with a time are kept from shared and key_shared consumers until then";
     "delayedDeliveryTickTimeMillis" delayed_delivery_tick_time_millis: AtLeastOne = "1000", "ms", "how exact that is";
+    "delayedDeliveryMaxDelayInMillis" max_delivery_delay_ms: i64 = "0", "ms", "messages with a longer delay are refused; 0: no limit";
     "isDelayedDeliveryDeliverAtTimeStrict" is_delayed_delivery_deliver_at_time_strict: bool = "false", "", "never before the time, instead of up to a tick before";
     "activeConsumerFailoverDelayTimeMillis" active_consumer_failover_delay_time_millis: u32 = "1000", "ms", "how long a failover subscription waits for late acknowledgements before another consumer is active";
     "activeConsumerFailoverConsistentHashing" active_consumer_failover_consistent_hashing: bool = "false", "", "failover subscriptions of partitions choose the active consumer by hash, too";
@@ -232,6 +292,13 @@ keys! {
     "defaultRetentionTimeInMinutes" default_retention_time_in_minutes: i64 = "0", "min", "how long consumed messages are kept; -1: for ever";
     "defaultRetentionSizeInMB" default_retention_size_in_mb: i64 = "0", "MiB", "how much of what was consumed is kept; -1: all";
     "brokerShutdownTimeoutMs" broker_shutdown_timeout_ms: AtLeastOne = "60000", "ms", "how long a clean stop may take before it is cut short";
+    "authorizationEnabled" authorization_enabled: bool = "false", "", "everybody may do only what he has a right to: grants of namespaces and topics, admins of tenants, super-users; needs authenticationEnabled";
+    "authorizationProvider" authorization_provider: Provider = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider", "class", "whose rules count; there are no others";
+    "superUserRoles" super_user_roles: Roles = "", "role,…", "roles that may do everything";
+    "authorizationAllowWildcardsMatching" authorization_allow_wildcards_matching: bool = "false", "", "grants to roles like abc* or *abc hold for all that begin or end so";
+    "webSocketMaxTextFrameSize" web_socket_max_frame_bytes: AtLeastOne = "1048576", "bytes", "that one text of a WebSocket may have";
+    "webSocketSessionIdleTimeoutMillis" web_socket_idle_timeout_ms: AtLeastOne = "300000", "ms", "a WebSocket without a word in either direction for so long is closed";
+    "webSocketPingDurationSeconds" web_socket_ping_seconds: i64 = "-1", "s", "how often WebSockets are pinged; 0 or less: never";
     "statusFilePath" status_file_path: String = "", "path", "/status.html answers OK only while this file exists; empty: always";
 }
 
@@ -239,8 +306,10 @@ keys! {
     /// The other keys that `hulse standalone` acts on: where it is, and the storage in it.
     Standalone;
     "clusterName" cluster_name: String = "standalone", "", "name of the cluster this node forms";
-    "bindAddress" bind_address: BindAddress = "127.0.0.1", "address", "where to listen (the original: 0.0.0.0; this node has no authentication yet)";
+    "bindAddress" bind_address: BindAddress = "127.0.0.1", "address", "where to listen (the original: 0.0.0.0, also where nobody is asked who he is)";
     "advertisedAddress" advertised_address: Host = "", "host", "host that clients are told; empty: localhost if bound to loopback, else the bound address";
+    "webSocketServiceEnabled" web_sockets: bool = "true", "", "producers, consumers and readers over WebSockets, below /ws of the HTTP port";
+    "transactionCoordinatorEnabled" transactions: bool = "true", "", "clients may produce and acknowledge in transactions (the original: false)";
     "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "", "files of the log of which less than this share lives are merged, often; 0 or less: never";
     "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "how often; 0 or -1: never";
     "minorCompactionMaxTimeMillis" minor_compaction_max_time_millis: i64 = "-1", "ms", "how long one such compaction begins further merges; -1: until it is done";

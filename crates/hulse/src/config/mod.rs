@@ -5,17 +5,26 @@
 //!
 //! A key that nothing acts on is named in a warning; a wrong value is an error with the key, the value and what is allowed; a key
 //! that protects and cannot be acted on is an error in every process ([`protection`]). `keys`, `cluster_keys` and `bookie_keys` hold
-//! the tables; `original` has all keys of the original, `bookie_absent` says why a bookie does without some.
+//! the tables; `original` has all keys of the original, `bookie_absent` and `broker_absent` say why some have no effect;
+//! `report` tells operators all of it.
 
+mod authorization;
 mod bookie_absent;
 mod bookie_keys;
+mod broker_absent;
+mod changing;
 mod cluster_keys;
+mod identity_keys;
 mod keys;
 mod original;
-mod properties;
 mod protection;
+mod proxy_keys;
+mod report;
 mod rooms;
+mod secrets;
 mod table;
+mod tls_keys;
+mod web_keys;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,37 +35,75 @@ use tracing::warn;
 
 pub(crate) use bookie_absent::Absent;
 pub(crate) use bookie_keys::{Bookie, PolicyClass};
+pub(crate) use changing::CHANGING;
 pub(crate) use cluster_keys::Cluster;
+pub(crate) use identity_keys::{Doorkeepers, Identity, OwnCredentialsError};
 pub(crate) use keys::{Serving, Standalone};
+pub(crate) use proxy_keys::Proxy;
+pub(crate) use report::explain;
 pub(crate) use rooms::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
+pub(crate) use secrets::is_secret;
 pub(crate) use table::{AtLeastOne, Host, text};
+pub(crate) use tls_keys::{Between, BookieTls, Offer, Tls};
+pub(crate) use web_keys::Strangers;
 
 /// Which process is configured.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Of {
     #[default]
     Standalone,
     Broker,
     /// And what looks after bookies: auto-recovery, the shell.
     Bookie,
+    Proxy,
 }
 
 impl Of {
+    /// As on the command line.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Of::Standalone => "standalone",
+            Of::Broker => "broker",
+            Of::Bookie => "bookie",
+            Of::Proxy => "proxy",
+        }
+    }
+
+    /// The keys that it acts on: key, default, unit, meaning.
+    pub(crate) fn rows(self) -> Vec<[&'static str; 4]> {
+        let serving = [Serving::rows(), Tls::rows(), Between::rows(), Strangers::rows(), Identity::rows()].concat();
+        match self {
+            Of::Standalone => [Standalone::rows(), &serving].concat(),
+            Of::Broker => [Cluster::rows(), BookieTls::rows(), &serving].concat(),
+            Of::Bookie => Bookie::rows().to_vec(),
+            Of::Proxy => proxy_keys::rows().collect(),
+        }
+    }
+
     /// The prefixes that the original's container images use to override keys in the environment.
     fn env_prefixes(self) -> &'static [&'static str] {
         match self {
-            Of::Standalone | Of::Broker => &["PULSAR_PREFIX_"],
+            Of::Standalone | Of::Broker | Of::Proxy => &["PULSAR_PREFIX_"],
             Of::Bookie => &["PULSAR_PREFIX_", "BK_"],
         }
     }
 
     fn acts_on(self, key: &str) -> bool {
         match self {
-            Of::Standalone => Serving::is_known(key) || Standalone::is_known(key),
-            Of::Broker => Serving::is_known(key) || Cluster::is_known(key),
+            Of::Standalone => of_brokers(key) || Standalone::is_known(key),
+            Of::Broker => of_brokers(key) || BookieTls::is_known(key) || Cluster::is_known(key),
             Of::Bookie => Bookie::is_known(key),
+            Of::Proxy => proxy_keys::rows().any(|row| row[0] == key),
         }
     }
+}
+
+fn of_brokers(key: &str) -> bool {
+    Serving::is_known(key)
+        || Tls::is_known(key)
+        || Between::is_known(key)
+        || Strangers::is_known(key)
+        || Identity::is_known(key)
 }
 
 /// Raw values by key, with the source of each for error messages.
@@ -81,6 +128,8 @@ pub(crate) enum Source {
     File(PathBuf),
     Variable(String),
     Set,
+    /// Every key has this source then, also one that was not changed.
+    Changed,
 }
 
 impl fmt::Display for Source {
@@ -90,6 +139,7 @@ impl fmt::Display for Source {
             Source::File(path) => path.display().fmt(f),
             Source::Variable(name) => write!(f, "environment variable {name}"),
             Source::Set => f.write_str("--set"),
+            Source::Changed => f.write_str("changed while the broker runs"),
         }
     }
 }
@@ -109,6 +159,12 @@ pub(crate) enum ConfigError {
     Unset { key: &'static str, from: Source, variable: String },
     #[error("internalListenerName=`{name}` is not one of the names in advertisedListeners")]
     NoListener { name: String },
+    #[error(
+        "authorizationEnabled=true needs authenticationEnabled=true: nobody has rights of whom it is not known who he is"
+    )]
+    RightsOfNobody,
+    #[error("{key} is set, but keeps nobody out by itself: set {switch}=true, or {switch}=false to do without")]
+    Unsaid { key: &'static str, switch: &'static str },
     #[error(transparent)]
     Unprotected(#[from] Unprotected),
 }
@@ -176,7 +232,7 @@ impl Values {
         }
         for argument in sets {
             let Some((key, value)) = argument.split_once('=') else {
-                return Err(ConfigError::BadSet { argument: argument.clone() });
+                return Err(ConfigError::BadSet { argument: secrets::shown(argument, argument).to_owned() });
             };
             values.insert(key.trim().to_owned(), value, Source::Set);
         }
@@ -185,6 +241,7 @@ impl Values {
         let value_of = |name: &str| environment.get(name).or_else(|| texts.get(name)).map(String::as_str);
         values.by_key.values_mut().for_each(|value| value.fill_in(value_of));
         values.check_protection()?;
+        authorization::check(&values)?;
         Ok(values)
     }
 
@@ -212,6 +269,19 @@ impl Values {
         Err(Unprotected { key: key.clone(), from: value.source.clone(), why, without })
     }
 
+    /// Whether each value is one that its key may have.
+    pub(crate) fn check_types(&self) -> Result<(), ConfigError> {
+        match self.of {
+            Of::Standalone => drop((Serving::parse(self)?, Standalone::parse(self)?, Offer::parse(self)?)),
+            Of::Broker => {
+                drop((Serving::parse(self)?, Cluster::parse(self)?, Offer::parse(self)?, BookieTls::parse(self)?));
+            }
+            Of::Bookie => drop(Bookie::parse(self)?),
+            Of::Proxy => drop((Proxy::parse(self)?, Offer::parse(self)?)),
+        }
+        Ok(())
+    }
+
     /// The value of a key as it was given.
     pub(crate) fn text(&self, key: &str) -> Option<&str> {
         self.by_key.get(key).map(|value| value.text.as_str())
@@ -219,6 +289,7 @@ impl Values {
 
     /// Warns of the keys that nothing acts on, in a broker. To be called when logging has started.
     pub(crate) fn tell_without_effect(&self) {
+        self.doubts().iter().for_each(|doubt| warn!("{doubt}"));
         let WithoutEffect { known, unknown } = self.without_effect();
         for (key, meant) in unknown {
             match meant {
@@ -227,7 +298,10 @@ impl Values {
             }
         }
         if !known.is_empty() {
-            warn!(keys = known.join(", "), "these configuration keys have no effect in this version");
+            warn!(
+                keys = known.join(", "),
+                "these configuration keys have no effect in this version; `hulse config explain KEY` says why"
+            );
         }
     }
 
@@ -248,7 +322,9 @@ impl Values {
     /// The same for a bookie, with what each of them means there.
     pub(crate) fn absent_of_bookie(&self) -> Vec<(&str, &str, Absent)> {
         let unknown = self.by_key.iter().filter(|(key, _)| !Bookie::is_known(key));
-        unknown.map(|(key, value)| (key.as_str(), value.text.as_str(), bookie_absent::of(key, &value.text))).collect()
+        unknown
+            .map(|(key, value)| (key.as_str(), secrets::shown(key, &value.text), bookie_absent::of(key, &value.text)))
+            .collect()
     }
 }
 
@@ -304,11 +380,10 @@ mod tests {
     #[test]
     fn keys_without_effect_are_told_from_unknown_ones() {
         let variables = [("loadBalancerSheddingEnabled", "true"), ("PULSAR_PREFIX_kafkaListeners", "x")];
-        let sets =
-            ["zooKeeperServers=x", "brokerServicePort=6650", "brokerServicPort=1", "webSocketServiceEnabled=true"];
+        let sets = ["zooKeeperServers=x", "brokerServicePort=6650", "brokerServicPort=1", "webSocketNumIoThreads=9"];
         let values = collect(&variables, &sets).unwrap();
         let expected = WithoutEffect {
-            known: vec!["loadBalancerSheddingEnabled", "webSocketServiceEnabled"],
+            known: vec!["loadBalancerSheddingEnabled", "webSocketNumIoThreads"],
             unknown: vec![
                 ("brokerServicPort", Some("brokerServicePort")),
                 ("kafkaListeners", None),
@@ -338,6 +413,7 @@ mod tests {
 
     #[test]
     fn nothing_starts_without_the_protection_that_it_was_told_to_have() {
+        // Brokers have it.
         let key = "authenticationEnabled";
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("any.conf");
@@ -348,10 +424,15 @@ mod tests {
                 let sets: Vec<String> = set.split_whitespace().map(str::to_owned).collect();
                 Values::collect(of, file, variables, &sets).map_err(|error| error.to_string()).err()
             };
+            let mistyped = refused(None, "X", "authenticatonEnabled=true").unwrap();
+            assert!(mistyped.contains("if authenticationEnabled is meant, everybody"), "{mistyped}");
+            if of != Of::Bookie {
+                assert_eq!(refused(None, key, ""), None);
+                continue;
+            }
             let text = |from: &str| {
                 Some(format!(
-                    "cannot start with {key} ({from}): everybody would be let in, because there is no authentication yet. To do \
-                     without, take it away or add `--set {key}=false`"
+                    "cannot start with {key} ({from}): everybody would be let in. To do without, take it away or add `--set {key}=false`"
                 ))
             };
             assert_eq!(refused(Some(&file), "X", ""), text(&file.display().to_string()));
@@ -363,8 +444,6 @@ mod tests {
             assert_eq!(refused(None, "X", &format!("{key}=true")), text("--set"));
             assert_eq!(refused(Some(&file), "X", "anonymousUserRole=x"), text(&file.display().to_string()));
             assert_eq!(refused(Some(&file), key, &format!("{key}=false tokenSecretKey=x")), None);
-            let mistyped = refused(None, "X", "authenticatonEnabled=true").unwrap();
-            assert!(mistyped.contains("if authenticationEnabled is meant, everybody"), "{mistyped}");
         }
         // A bookie has TLS; what is the same key of a broker is refused there.
         let tls = |of| Values::collect(of, None, std::iter::empty(), &["tlsTrustStore=/ca.pem".to_owned()]);

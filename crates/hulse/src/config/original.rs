@@ -1,4 +1,4 @@
-//! The keys that the original knows: those of its brokers (4.0.1) and bookies (4.17.1), and of what comes with them.
+//! The keys that the original knows: those of its brokers and proxies (4.0.1) and bookies (4.17.1), and of what comes with them.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;

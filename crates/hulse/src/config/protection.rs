@@ -12,9 +12,14 @@ struct Protection {
     keys: &'static [(&'static str, &'static str)],
 }
 
-const STRANGERS: &str = "everybody would be let in, because there is no authentication yet";
-const CLEAR_TEXT: &str = "everything would go in clear text, because there is no TLS here yet";
+const STRANGERS: &str = "everybody would be let in";
+const CLEAR_TEXT: &str = "everything would go in clear text, because nothing here acts on it";
 const BOOKIES_ASK: &str = "bookies that ask who is there would not be told";
+const KEY_STORES: &str = "key stores are not read. Make PEM files of yours: `keytool -importkeystore -srckeystore STORE.jks -destkeystore \
+                          STORE.p12 -deststoretype PKCS12` (unless it is of that type), `openssl pkcs12 -in STORE.p12 -nodes -out \
+                          STORE.pem`; and name them with tlsCertificateFilePath, tlsKeyFilePath and tlsTrustCertsFilePath, or those of \
+                          brokerClient";
+const DEFAULT_SSL_FACTORY: &str = "org.apache.pulsar.common.util.DefaultPulsarSslFactory";
 
 const TABLE: &[Protection] = &[
     Protection {
@@ -62,15 +67,10 @@ const TABLE: &[Protection] = &[
             ("brokerServicePortTls", ""),
             ("webServicePortTls", ""),
             ("tlsEnabled", "false"),
-            ("tlsEnabledWithKeyStore", "false"),
             ("tlsRequireTrustedClientCertOnConnect", "false"),
             ("tlsCertificateFilePath", ""),
             ("tlsKeyFilePath", ""),
             ("tlsTrustCertsFilePath", ""),
-            ("tlsKeyStore", ""),
-            ("tlsKeyStorePassword", ""),
-            ("tlsTrustStore", ""),
-            ("tlsTrustStorePassword", ""),
             ("tlsCiphers", ""),
             ("tlsProtocols", ""),
             ("webServiceTlsCiphers", ""),
@@ -79,7 +79,6 @@ const TABLE: &[Protection] = &[
             ("tlsCertificatePath", ""),
             ("tlsClientAuthentication", "false"),
             ("brokerClientTlsEnabled", "false"),
-            ("brokerClientTlsEnabledWithKeyStore", "false"),
             ("replicationTlsEnabled", "false"),
             ("httpServerTlsEnable", "false"),
             ("bookkeeperTLSClientAuthentication", "false"),
@@ -93,8 +92,6 @@ const TABLE: &[Protection] = &[
             ("brokerClientTrustCertsFilePath", ""),
             ("brokerClientCertificateFilePath", ""),
             ("brokerClientKeyFilePath", ""),
-            ("brokerClientTlsKeyStore", ""),
-            ("brokerClientTlsTrustStore", ""),
         ],
     },
     Protection {
@@ -107,6 +104,26 @@ const TABLE: &[Protection] = &[
         ],
     },
     Protection {
+        why: KEY_STORES,
+        switch: None,
+        keys: &[("tlsEnabledWithKeyStore", "false"), ("brokerClientTlsEnabledWithKeyStore", "false")],
+    },
+    Protection {
+        why: KEY_STORES,
+        switch: Some("tlsEnabledWithKeyStore"),
+        keys: &[("tlsKeyStore", ""), ("tlsKeyStorePassword", ""), ("tlsTrustStore", ""), ("tlsTrustStorePassword", "")],
+    },
+    Protection {
+        why: KEY_STORES,
+        switch: Some("brokerClientTlsEnabledWithKeyStore"),
+        keys: &[
+            ("brokerClientTlsKeyStore", ""),
+            ("brokerClientTlsKeyStorePassword", ""),
+            ("brokerClientTlsTrustStore", ""),
+            ("brokerClientTlsTrustStorePassword", ""),
+        ],
+    },
+    Protection {
         why: BOOKIES_ASK,
         switch: None,
         keys: &[
@@ -116,19 +133,25 @@ const TABLE: &[Protection] = &[
         ],
     },
     Protection {
-        why: "messages that are not encrypted would be taken, except where a namespace forbids it",
+        why: "only brokers look whether messages are encrypted",
         switch: None,
         keys: &[("encryptionRequireOnProducer", "false")],
     },
     Protection {
-        why: "nodes of ZooKeeper would be written with access for everybody",
+        why: "keys of tokens are read by their plain names only, such as tokenSecretKey and tokenAudience: rename yours",
         switch: None,
-        keys: &[("zkEnableSecurity", "false")],
+        keys: &[("tokenSettingPrefix", "")],
     },
+    Protection { why: "this process keeps nothing in ZooKeeper", switch: None, keys: &[("zkEnableSecurity", "false")] },
     Protection {
         why: "it is not checked who starts the process: let the system see to it",
         switch: None,
         keys: &[("permittedStartupUsers", "")],
+    },
+    Protection {
+        why: "classes of Java are not loaded: certificates and keys come from PEM files",
+        switch: None,
+        keys: &[("sslFactoryPlugin", DEFAULT_SSL_FACTORY), ("brokerClientSslFactoryPlugin", DEFAULT_SSL_FACTORY)],
     },
     Protection {
         why: "an encrypted key cannot be read: decrypt it",
@@ -175,6 +198,7 @@ mod tests {
             ("tokenSecretKey", "file:///key", "authenticationEnabled", false),
             ("tlsCertificateFilePath", "/broker.pem", "tlsEnabled", true),
             ("brokerServicePortTls", "6651", "", true),
+            ("tokenSettingPrefix", "acme_", "", true),
             ("loadBalancerEnabled", "true", "", false),
         ] {
             assert_eq!(refusal(key, value, |switch| switch == off).is_some(), is_refused, "{key}={value}, {off}=false");

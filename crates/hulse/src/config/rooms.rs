@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use bookie::{CompactionConfig, CompactionRate, Rewriting};
-use broker::{BrokerConfig, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics, Listener, TopicType};
+use broker::{
+    BrokerConfig, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics, Listener, RatesConfig,
+    TopicCompaction, TopicType,
+};
 use managed_ledger::{ManagedLedgerConfig, Retention};
+use rates::{Rate, Rates};
 
 use super::keys::{InactiveTopicMode, Listeners, TopicKind};
 use super::{ConfigError, Serving, Standalone};
@@ -53,11 +57,16 @@ pub(crate) fn broker_config(keys: &Serving, budget: &Budget) -> BrokerConfig {
         max_unacked_messages_per_subscription: limit(keys.max_unacked_messages_per_subscription),
         schema_compatibility: keys.schema_compatibility_strategy.0,
         allow_auto_update_schema: keys.is_allow_auto_update_schema_enabled,
+        encryption_required: keys.encryption_required,
         schema_validation_enforced: keys.is_schema_validation_enforced,
         ack_at_batch_index_level: keys.batch_index_acks,
         dispatcher_max_read_entries: keys.dispatcher_max_read_batch_size.0 as usize,
         dispatcher_max_read_bytes: keys.dispatcher_max_read_size_bytes.0 as usize,
         dispatcher_max_round_robin_entries: keys.dispatcher_max_round_robin_batch_size.0 as usize,
+        max_delivery_delay: u64::try_from(keys.max_delivery_delay_ms)
+            .ok()
+            .filter(|ms| *ms > 0)
+            .map(Duration::from_millis),
         delayed_delivery: keys.delayed_delivery_enabled.then(|| {
             let tick_ms = u64::from(keys.delayed_delivery_tick_time_millis.0);
             let early_ms = if keys.is_delayed_delivery_deliver_at_time_strict { 0 } else { tick_ms };
@@ -70,6 +79,10 @@ pub(crate) fn broker_config(keys: &Serving, budget: &Budget) -> BrokerConfig {
             .then_some(keys.subscription_key_shared_consistent_hashing_replica_points.0),
         key_shared_look_ahead_per_consumer: keys.key_shared_look_ahead_per_consumer as usize,
         key_shared_look_ahead_per_subscription: keys.key_shared_look_ahead_per_subscription as usize,
+        failure_domains: keys.failure_domains_enabled,
+        packages: keys.enable_packages_management,
+        force_delete_tenant_allowed: keys.force_delete_tenant_allowed,
+        force_delete_namespace_allowed: keys.force_delete_namespace_allowed,
         max_tenants: limit(keys.max_tenants),
         max_namespaces_per_tenant: limit(keys.max_namespaces_per_tenant),
         max_topics_per_namespace: limit(keys.max_topics_per_namespace),
@@ -90,8 +103,17 @@ pub(crate) fn broker_config(keys: &Serving, budget: &Budget) -> BrokerConfig {
         subscription_expiration: limit(keys.subscription_expiration_time_minutes).map(minutes),
         subscription_expiry_check_interval: minutes(keys.subscription_expiry_check_interval_in_minutes.0),
         deduplication: deduplication(keys),
+        compaction: TopicCompaction {
+            threshold_bytes: u64::try_from(keys.compaction_threshold_in_bytes).unwrap_or(0),
+            check_interval: Duration::from_secs(u64::from(keys.compaction_monitor_interval_in_seconds.0)),
+            retain_keyless: keys.topic_compaction_retain_null_key,
+            memory_bytes: budget.topic_compaction,
+        },
+        rates: rates(keys),
         stats_window: Duration::from_secs(u64::from(keys.stats_update_frequency_in_secs.0)),
         expose_publisher_stats: keys.expose_publisher_stats,
+        authorization: super::authorization::authorization(keys),
+        topic_policies: keys.topic_level_policies_enabled,
         max_message_bytes: keys.max_message_size.0 as usize,
         max_concurrent_lookups: keys.max_concurrent_lookup_request.0 as usize,
         shutdown_timeout: Duration::from_millis(u64::from(keys.broker_shutdown_timeout_ms.0)),
@@ -114,6 +136,24 @@ fn deduplication(keys: &Serving) -> DeduplicationConfig {
         snapshot_check_interval: seconds(keys.deduplication_snapshot_frequency_in_seconds),
         max_producers: keys.deduplication_max_number_of_producers.0 as usize,
         forget_producers_after: minutes(keys.deduplication_producer_inactivity_timeout_minutes.0),
+    }
+}
+
+fn rates(keys: &Serving) -> RatesConfig {
+    let rates = |messages, bytes| Rates { messages: Rate::per_second(messages), bytes: Rate::per_second(bytes) };
+    RatesConfig {
+        publish: rates(keys.max_publish_rate_msgs, keys.max_publish_rate_bytes),
+        publish_per_topic: rates(keys.max_publish_rate_per_topic_msgs, keys.max_publish_rate_per_topic_bytes),
+        dispatch: rates(keys.dispatch_rate_msgs, keys.dispatch_rate_bytes),
+        dispatch_per_topic: rates(keys.dispatch_rate_per_topic_msgs, keys.dispatch_rate_per_topic_bytes),
+        dispatch_per_subscription: rates(
+            keys.dispatch_rate_per_subscription_msgs,
+            keys.dispatch_rate_per_subscription_bytes,
+        ),
+        dispatch_is_relative: keys.dispatch_rate_is_relative,
+        dispatch_counts_batches: keys.dispatch_rate_counts_batches,
+        dispatch_without_backlog: keys.dispatch_rate_without_backlog,
+        subscribe: Rate::new(keys.subscribe_rate, i64::from(keys.subscribe_rate_period.0)),
     }
 }
 

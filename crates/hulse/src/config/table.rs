@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs};
 use std::ops::Deref;
 
+use super::secrets::shown;
 use super::{ConfigError, Source, Values};
 
 /// A type a key may have: how its text is read, and what is allowed, in words.
@@ -142,17 +143,18 @@ macro_rules! keys {
         #[derive(Clone, Debug)]
         pub(crate) struct $table {
             $(#[doc = $meaning] pub(crate) $field: $type,)*
-            /// Each key with the text that was parsed.
+            /// Each key with the text that was parsed; secrets are hidden.
             pub(crate) runtime: Vec<(&'static str, String)>,
         }
 
         impl $table {
             /// Reads the keys out of `values`; a key that was not given has its default.
             pub(crate) fn parse(values: &$crate::config::Values) -> Result<Self, $crate::config::ConfigError> {
+                use $crate::config::secrets::shown;
                 use $crate::config::table::{parse_one, text_of};
                 Ok(Self {
                     $($field: parse_one(values, $name, $default)?,)*
-                    runtime: vec![$(($name, text_of(values, $name, $default).to_owned())),*],
+                    runtime: vec![$(($name, shown($name, text_of(values, $name, $default)).to_owned())),*],
                 })
             }
 
@@ -193,7 +195,7 @@ pub(super) fn parse_one<T: Parse>(values: &Values, key: &'static str, default: &
     }
     T::parse(text).ok_or_else(|| ConfigError::BadValue {
         key,
-        value: text.to_owned(),
+        value: shown(key, text).to_owned(),
         from: from(),
         expected: T::EXPECTED,
     })

@@ -8,7 +8,7 @@ use rand::Rng;
 
 use super::QuarantineConfig;
 use super::quarantine::Quarantine;
-use crate::placement::{Candidate, Location, Placed, Placement, Policy, RackMap, Racks};
+use crate::placement::{Candidate, Groups, Location, Placed, Placement, Policy, RackMap, Racks};
 use crate::{NotEnoughBookies, Quorums};
 
 /// How long readers ask others before a bookie that was slow.
@@ -56,6 +56,14 @@ impl Listing {
     fn contains(&self, bookie: &BookieId) -> bool {
         self.writable.contains(bookie) || self.read_only.contains(bookie)
     }
+}
+
+/// What a ledger asks of its bookies.
+#[derive(Clone, Copy)]
+pub(super) struct Wanted<'a> {
+    pub(super) quorums: Quorums,
+    /// Instead of those of [`DirectoryConfig`].
+    pub(super) groups: Option<&'a Groups>,
 }
 
 pub(super) struct Known {
@@ -116,34 +124,36 @@ impl Known {
     pub(super) fn choose(
         &self,
         now: Duration,
-        quorums: Quorums,
+        wanted: Wanted<'_>,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
-        self.place(now, quorums, &BTreeSet::new(), |placement| placement.new_ensemble(rng))
+        self.place(now, wanted, &BTreeSet::new(), |placement| placement.new_ensemble(rng))
     }
 
     pub(super) fn replace(
         &self,
         now: Duration,
-        quorums: Quorums,
+        wanted: Wanted<'_>,
         ensemble: &[BookieId],
         position: usize,
         avoided: &BTreeSet<BookieId>,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
         let ensemble: Vec<_> = ensemble.iter().map(|bookie| (bookie, self.location(bookie))).collect();
-        self.place(now, quorums, avoided, |placement| placement.successor(&ensemble, position, rng))
+        self.place(now, wanted, avoided, |placement| placement.successor(&ensemble, position, rng))
     }
 
     /// Places within the groups that ledgers are kept to, and if that fails with the help of the secondary ones.
     fn place(
         &self,
         now: Duration,
-        quorums: Quorums,
+        Wanted { quorums, groups: of_ledger }: Wanted<'_>,
         excluded: &BTreeSet<BookieId>,
         mut place: impl FnMut(&Placement<'_>) -> Result<Placed, NotEnoughBookies>,
     ) -> Result<Placed, NotEnoughBookies> {
         let DirectoryConfig { policy, own_host, groups, secondary_groups, .. } = &self.config;
+        let (groups, secondary_groups) =
+            of_ledger.map_or((groups, secondary_groups), |own| (&own.primary, &own.secondary));
         let own = own_host.as_ref().and_then(|host| self.racks.now().of_host(host));
         let mut place_in = |groups: &BTreeSet<String>| {
             let candidates = self.candidates(now, groups);

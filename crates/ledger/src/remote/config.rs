@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use bookkeeper_proto::wire::DEFAULT_MAX_FRAME_BYTES;
 
-use super::RemoteTls;
+use super::ClientTls;
 
 /// How ordinary requests are spoken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ pub struct RemoteConfig {
     /// Bytes that reads under way may bring; further ones wait.
     pub max_read_bytes: usize,
     /// `None`: in clear text.
-    pub tls: Option<RemoteTls>,
+    pub tls: Option<ClientTls>,
     /// The largest frame in bytes, its length word included; the bookie's `nettyMaxFrameSizeBytes`.
     pub max_frame_bytes: usize,
 }

@@ -4,12 +4,13 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ::tls::LargeReads;
+use ::tls::tokio_rustls::client::TlsStream;
 use bookkeeper_proto::wire::{FrameCutter, Output, Response, ResponseFrame, WireError, decode_response};
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use tokio_rustls::client::TlsStream;
 
 use super::channel::Shared;
 use super::pending::Key;
@@ -54,7 +55,7 @@ pub(super) async fn serve(shared: Arc<Shared>) {
 
 enum Stream {
     Clear(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<LargeReads<TcpStream>>>),
 }
 
 async fn connect(shared: &Shared) -> io::Result<Stream> {
@@ -63,7 +64,7 @@ async fn connect(shared: &Shared) -> io::Result<Stream> {
     stream.set_nodelay(true)?;
     match &shared.config.tls {
         None => Ok(Stream::Clear(stream)),
-        Some(tls) => Ok(Stream::Tls(Box::new(tls.start(stream, &address).await?))),
+        Some(tls) => Ok(Stream::Tls(Box::new(super::tls::start(tls, stream, &address).await?))),
     }
 }
 

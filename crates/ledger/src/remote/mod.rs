@@ -36,7 +36,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 pub use self::config::{Protocol, RemoteConfig};
 pub(crate) use self::resolve::{Place, Registration};
 pub use self::resolve::{ResolveError, resolve};
-pub use self::tls::{RemoteTls, RemoteTlsError, RemoteTlsFiles};
+pub use self::tls::{ClientTls, RemoteTlsFiles, TlsError};
 
 use self::answers::{adding, dense, reading};
 use self::channel::Channel;

@@ -139,6 +139,7 @@ impl ManagedLedger {
         let Some(Closing { token, .. }) = self.closing.take() else { return };
         self.writing = Writing::Closed;
         self.fail_terminating(&CloseError::Closed, out);
+        self.give_up_info(&CursorError::Closed, out);
         for slot in self.cursors.values_mut() {
             let error = crate::effect::CursorError::Closed;
             let tokens = slot.cursor.take_tokens();

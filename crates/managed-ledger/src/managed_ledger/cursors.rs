@@ -8,7 +8,7 @@ use super::*;
 use crate::acks::Acks;
 use crate::cursor::{Ack, Cursor, CursorStats, CursorWork, InitialPosition, NewCursor, Store, first_info};
 use crate::effect::CursorError;
-use crate::formats::LongProperty;
+use crate::formats::{LongProperty, StringProperty};
 use crate::task::PutError;
 
 pub(super) struct Slot {
@@ -93,7 +93,7 @@ impl ManagedLedger {
             expected: Expected::Absent,
         };
         // In the map from now on, so that trimming waits for it.
-        let cursor = Cursor::new(new.name, acks, Some(Store::new(&info, 0)));
+        let cursor = Cursor::new(new.name, acks, Some(Store::new(&info, Vec::new(), 0)));
         self.cursors.insert(id, Slot::new(cursor, Phase::Creating { token }));
         run(out, Purpose::CreateCursor(id), work);
     }
@@ -210,6 +210,17 @@ impl ManagedLedger {
         self.cursor_changed(now, id, out);
     }
 
+    /// Acknowledges all entries between two positions, however many, as [`ManagedLedger::ack`] does without a token.
+    pub fn ack_between(&mut self, now: Now, id: CursorId, after: Position, before: Position, out: &mut Effects) {
+        if !self.is_usable(id, None, None, out) {
+            return;
+        }
+        if let Some(slot) = self.cursors.get_mut(&id) {
+            slot.cursor.ack_between(after, before, &self.line);
+        }
+        self.cursor_changed(now, id, out);
+    }
+
     /// Replaces the numbers that are kept with a durable cursor ([`NewCursor::properties`]). With a token, [`Effect::AckDone`]
     /// follows when that is durable; what is acknowledged later is never stored without them.
     pub fn set_cursor_properties(
@@ -226,6 +237,26 @@ impl ManagedLedger {
         if let Some(slot) = self.cursors.get_mut(&id) {
             let properties = properties.into_iter().map(|(name, value)| LongProperty { name, value });
             slot.cursor.set_properties(properties.collect(), token, out);
+        }
+        self.cursor_changed(now, id, out);
+    }
+
+    /// Replaces what [`NewCursor::cursor_properties`] said; [`Effect::AckDone`] follows when that is durable.
+    pub fn set_subscription_properties(
+        &mut self,
+        now: Now,
+        id: CursorId,
+        properties: &BTreeMap<String, String>,
+        token: u64,
+        out: &mut Effects,
+    ) {
+        if !self.is_usable(id, None, Some(token), out) {
+            return;
+        }
+        if let Some(slot) = self.cursors.get_mut(&id) {
+            let property =
+                |(name, value): (&String, &String)| StringProperty { name: name.clone(), value: value.clone() };
+            slot.cursor.set_subscription_properties(properties.iter().map(property).collect(), token, out);
         }
         self.cursor_changed(now, id, out);
     }
@@ -305,7 +336,7 @@ impl ManagedLedger {
     /// How the cursor stands, with at most so many ranges.
     #[must_use]
     pub fn cursor_stats(&self, id: CursorId, max_ranges: usize) -> Option<CursorStats> {
-        Some(self.cursors.get(&id)?.cursor.stats(max_ranges))
+        Some(self.cursors.get(&id)?.cursor.stats(max_ranges, self.opened_unix_ms))
     }
 
     /// The `n`th entry, counted from 1, that the cursor has not acknowledged in whole; `None` if there are fewer.
@@ -437,14 +468,15 @@ impl ManagedLedger {
         for work in asked {
             match work {
                 CursorWork::CreateLedger => {
-                    let custom = opening::custom_metadata(&self.name, Some(&name));
-                    run(out, Purpose::CursorLedger(id), Work::CreateLedger { custom, only_if_writable: true });
+                    let (quorums, custom) =
+                        (self.config.quorums, opening::custom_metadata(&self.config, &self.name, Some(&name)));
+                    run(out, Purpose::CursorLedger(id), Work::CreateLedger { quorums, custom, only_if_writable: true });
                 }
                 CursorWork::PutInfo(info) => {
                     let work = Work::Put {
                         close: None,
                         path: self.cursor_path(&name),
-                        value: info.encode_to_vec().into(),
+                        value: info,
                         expected: Expected::Version(version),
                     };
                     run(out, Purpose::CursorInfo(id), work);

@@ -7,10 +7,13 @@ use metadata::{Expected, Stat};
 use prost::Message;
 
 use super::*;
+use crate::config::Retention;
+use crate::effect::CursorError;
 use crate::formats::{ManagedLedgerInfo, NestedPositionInfo};
 use crate::limits::trimmable;
 use crate::line::Part;
 use crate::task::PutError;
+use crate::unknown::MANAGED_LEDGER_INFO;
 
 /// Ours: the index of the next message when the node was written, so that trimming everything does not reset it.
 pub(crate) const NEXT_INDEX: &str = "hulse.next-index";
@@ -31,6 +34,15 @@ impl InfoPut {
     }
 }
 
+/// What [`ManagedLedger::order_trim`] leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kept {
+    /// What is not consumed, and what retention keeps.
+    Retained,
+    /// What is not consumed.
+    Unconsumed,
+}
+
 /// What the written node means.
 enum Then {
     /// `sealed` is closed, or gone if it was empty; adds go to `next`.
@@ -41,7 +53,11 @@ enum Then {
         recovered: bool,
     },
     /// These are no longer named: they may be deleted.
-    Trimmed(Vec<LedgerId>),
+    Trimmed {
+        ledgers: Vec<LedgerId>,
+        /// Who ordered it.
+        tokens: Vec<u64>,
+    },
     Terminated {
         at: Position,
     },
@@ -72,7 +88,7 @@ impl ManagedLedger {
             entries: (found.last.0 + 1) as u64,
             bytes: found.length,
             closed_ms: Some(now.unix_ms),
-            offload_context: None,
+            offload_context: self.line.get(ledger).and_then(|part| part.offload_context.clone()),
         };
         let known = self.line.get(ledger).map_or(0, |part| part.entries);
         if part.entries < known {
@@ -101,7 +117,23 @@ impl ManagedLedger {
         self.start_put(info, close, Then::Switched { sealed, part, next, recovered }, out);
     }
 
-    /// Deletes consumed ledgers that retention does not keep.
+    /// Deletes what all durable cursors have consumed, ledger by ledger, now and not at the next [`ManagedLedger::tick`]. The ledger that
+    /// takes the adds stays. [`Effect::AckDone`] tells when the others are no longer part of the topic, also if there were none.
+    pub fn order_trim(&mut self, now: Now, kept: Kept, token: u64, out: &mut Effects) {
+        let refused = match &self.writing {
+            Writing::Fenced { reason } => Some(CursorError::Fenced { reason: reason.clone() }),
+            Writing::Closed => Some(CursorError::Closed),
+            _ if self.closing.is_some() => Some(CursorError::Closed),
+            _ => None,
+        };
+        if let Some(error) = refused {
+            return out.push(Effect::AckDone { token, result: Err(error) });
+        }
+        self.ordered_trims.push((kept, token));
+        self.trim(now, out);
+    }
+
+    /// Deletes consumed ledgers that retention does not keep, or nobody wants kept.
     pub(super) fn trim(&mut self, now: Now, out: &mut Effects) {
         if self.info_put.is_some()
             || self.closing.is_some()
@@ -109,20 +141,39 @@ impl ManagedLedger {
         {
             return;
         }
-        let chosen = trimmable(&self.line, self.slowest_durable(), self.config.retention, now.unix_ms);
-        if chosen.is_empty() {
-            return;
+        let ordered = std::mem::take(&mut self.ordered_trims);
+        let is_truncated = ordered.iter().any(|(kept, _)| *kept == Kept::Unconsumed);
+        let retention = if is_truncated { Retention::default() } else { self.config.retention };
+        let tokens = ordered.into_iter().map(|(_, token)| token).collect();
+        let ledgers = trimmable(&self.line, self.slowest_durable(), retention, now.unix_ms);
+        if ledgers.is_empty() {
+            return self.answer(tokens, &Ok(()), out);
         }
         let mut line = self.line.clone();
-        chosen.iter().for_each(|&ledger| line.remove(ledger));
+        ledgers.iter().for_each(|&ledger| line.remove(ledger));
         let info = self.info_of(&line, self.terminated);
-        self.start_put(info, None, Then::Trimmed(chosen), out);
+        self.start_put(info, None, Then::Trimmed { ledgers, tokens }, out);
+    }
+
+    fn answer(&self, tokens: Vec<u64>, result: &Result<(), CursorError>, out: &mut Effects) {
+        out.extend(tokens.into_iter().map(|token| Effect::AckDone { token, result: result.clone() }));
+    }
+
+    /// Nothing more is written: whoever waits for the node hears it.
+    pub(super) fn give_up_info(&mut self, error: &CursorError, out: &mut Effects) {
+        let mut tokens: Vec<u64> = self.ordered_trims.drain(..).map(|(_, token)| token).collect();
+        match self.info_put.take().map(|put| put.then) {
+            Some(Then::Trimmed { tokens: waiting, .. }) => tokens.extend(waiting),
+            Some(Then::Properties { token, .. }) => tokens.push(token),
+            Some(Then::Switched { .. } | Then::Terminated { .. }) | None => {}
+        }
+        self.answer(tokens, &Err(error.clone()), out);
     }
 
     /// Before the first entry that is not being trimmed: no cursor may start, or go back, to before it.
     pub(super) fn kept_start(&self) -> Position {
         let trimming = match &self.info_put {
-            Some(InfoPut { then: Then::Trimmed(ledgers), .. }) => ledgers.as_slice(),
+            Some(InfoPut { then: Then::Trimmed { ledgers, .. }, .. }) => ledgers.as_slice(),
             _ => &[],
         };
         let first = self.line.iter().map(|(ledger, _)| ledger).find(|ledger| !trimming.contains(ledger));
@@ -181,6 +232,11 @@ impl ManagedLedger {
         }
     }
 
+    /// As the node holds it.
+    pub(super) fn value_of(&self, info: &ManagedLedgerInfo) -> Bytes {
+        MANAGED_LEDGER_INFO.with_unknown(info.encode_to_vec(), &self.unknown).into()
+    }
+
     fn start_put(
         &mut self,
         info: ManagedLedgerInfo,
@@ -189,7 +245,7 @@ impl ManagedLedger {
         out: &mut Effects,
     ) {
         assert!(self.info_put.is_none(), "two changes of one node");
-        let put = InfoPut { close, value: info.encode_to_vec().into(), then, retry_at: None };
+        let put = InfoPut { close, value: self.value_of(&info), then, retry_at: None };
         self.run_put(&put, out);
         self.info_put = Some(put);
     }
@@ -259,7 +315,7 @@ impl ManagedLedger {
                 }
                 self.trim(now, out);
             }
-            Then::Trimmed(ledgers) => {
+            Then::Trimmed { ledgers, tokens } => {
                 for ledger in ledgers {
                     tracing::info!(managed_ledger = %self.name, %ledger, "ledger trimmed");
                     self.line.remove(ledger);
@@ -268,6 +324,7 @@ impl ManagedLedger {
                 self.cache.drop_before(self.line.start());
                 // Non-durable cursors hold nothing back: they go on behind what is gone.
                 self.cursors.values_mut().for_each(|slot| slot.cursor.acks.settle(&self.line));
+                self.answer(tokens, &Ok(()), out);
             }
             Then::Terminated { at } => {
                 self.terminated = Some(at);

@@ -12,9 +12,10 @@ use super::*;
 use crate::cursor::{Cursor, Store};
 use crate::cursor_ledger::{Replay, acks_of_info};
 use crate::effect;
-use crate::formats::{FormatError, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
+use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use crate::line::Part;
 use crate::task::{self, Context};
+use crate::unknown::{MANAGED_CURSOR_INFO, MANAGED_LEDGER_INFO};
 
 /// How to open a managed ledger.
 #[derive(Clone, Debug)]
@@ -49,6 +50,11 @@ pub enum OpenError {
         #[source]
         source: FormatError,
     },
+    /// Its entries may be there and nowhere else.
+    #[error(
+        "ledger {ledger} of `{name}` is in tiered storage, which is not supported yet: its topic needs a broker that can read it"
+    )]
+    Offloaded { name: String, ledger: LedgerId },
     #[error("cannot use a ledger of `{name}`")]
     Ledger {
         name: String,
@@ -75,14 +81,28 @@ pub struct StoredCursor {
 }
 
 /// What is stored with each ledger, so that operators can tell whose it is.
-pub(crate) fn custom_metadata(managed_ledger: &str, cursor: Option<&str>) -> Vec<(String, Bytes)> {
+pub(crate) fn custom_metadata(
+    config: &ManagedLedgerConfig,
+    managed_ledger: &str,
+    cursor: Option<&str>,
+) -> Vec<(String, Bytes)> {
     let mut custom = vec![
         ("application".to_owned(), Bytes::from_static(b"pulsar")),
         ("component".to_owned(), Bytes::from_static(b"managed-ledger")),
         ("pulsar/managed-ledger".to_owned(), Bytes::from(managed_ledger.to_owned())),
     ];
     custom.extend(cursor.map(|cursor| ("pulsar/cursor".to_owned(), Bytes::from(cursor.to_owned()))));
+    custom.extend(config.groups.iter().map(|groups| groups.note()));
     custom
+}
+
+/// The first ledger whose entries are not, or soon will not be, in BookKeeper. (An offload that began and did not end has changed
+/// nothing.)
+fn offloaded(info: &ManagedLedgerInfo) -> Option<LedgerId> {
+    let is_offloaded = |ledger: &&LedgerInfo| {
+        ledger.offload_context.as_ref().is_some_and(|context| context.complete() || context.bookkeeper_deleted())
+    };
+    info.ledger_info.iter().find(is_offloaded).map(|ledger| LedgerId(ledger.ledger_id))
 }
 
 fn path_of(name: &str) -> String {
@@ -104,15 +124,19 @@ impl ManagedLedger {
         let node = context.metadata.get(&path).await.map_err(metadata_error)?;
         // A node without a value is only the parent of others.
         let node = node.filter(|node| !node.value.is_empty() || options.create_if_missing);
-        let (mut info, version, created_ms) = match node {
+        let (mut info, unknown, version, created_ms) = match node {
             Some(node) => {
                 let info = decode_node::<ManagedLedgerInfo>(&node.value)
                     .map_err(|source| OpenError::Format { path: path.clone(), source })?;
-                (info, Expected::Version(node.stat.version), node.stat.created_ms)
+                let unknown = MANAGED_LEDGER_INFO.unknown(&node.value);
+                (info, unknown, Expected::Version(node.stat.version), node.stat.created_ms)
             }
             None if !options.create_if_missing => return Err(OpenError::NotFound { name: name.to_owned() }),
-            None => (ManagedLedgerInfo::default(), Expected::Absent, options.now.unix_ms),
+            None => (ManagedLedgerInfo::default(), Vec::new(), Expected::Absent, options.now.unix_ms),
         };
+        if let Some(ledger) = offloaded(&info) {
+            return Err(OpenError::Offloaded { name: name.to_owned(), ledger });
+        }
         if info.ledger_info.is_empty() && info.properties.is_empty() {
             let property = |(key, value): &(String, String)| KeyValue { key: key.clone(), value: value.clone() };
             info.properties = options.properties.iter().map(property).collect();
@@ -160,25 +184,31 @@ impl ManagedLedger {
             next_index = next_index.max(found.unwrap_or(0));
         }
 
+        let config = options.config.unwrap_or_else(|| Arc::clone(&context.config));
         let appender = match terminated {
             Some(_) => None,
-            None => Some(task::create_ledger(context, custom_metadata(name, None)).await.map_err(ledger_error)?),
+            None => {
+                let created = task::create_ledger(context, config.quorums, custom_metadata(&config, name, None)).await;
+                Some(created.map_err(ledger_error)?)
+            }
         };
-        let owner_config = options.config.unwrap_or_else(|| Arc::clone(&context.config));
         let mut opened = ManagedLedger {
             name: name.to_owned(),
             path: path.clone(),
             owner: options.owner,
-            config: owner_config,
+            config,
             budget: Arc::clone(&context.cache),
             line,
             properties: info.properties,
             terminated,
+            unknown,
             info_version: 0,
             info_put: None,
+            ordered_trims: Vec::new(),
             writing: Writing::Terminated,
             created_ms,
             ledger_created_ms: options.now.unix_ms,
+            opened_unix_ms: options.now.unix_ms,
             adding: VecDeque::new(),
             queued: VecDeque::new(),
             sent_index: next_index,
@@ -187,6 +217,7 @@ impl ManagedLedger {
             cursors: BTreeMap::new(),
             last_cursor: 0,
             cache: EntryCache::default(),
+            counts: ReadCounts::default(),
             reads: Vec::new(),
             readers: BTreeMap::new(),
             searches: BTreeMap::new(),
@@ -200,7 +231,7 @@ impl ManagedLedger {
             opened.line.insert(appender.ledger(), Part::default());
         }
         // Also for a terminated one: the version tells an owner before us that it is over.
-        let value = opened.info_of(&opened.line, terminated).encode_to_vec().into();
+        let value = opened.value_of(&opened.info_of(&opened.line, terminated));
         match task::put(&*context.metadata, &path, value, version).await {
             Ok(stat) => opened.info_version = stat.version,
             Err(source) => {
@@ -237,6 +268,7 @@ impl ManagedLedger {
             };
             let info = decode_node::<ManagedCursorInfo>(&node.value)
                 .map_err(|source| OpenError::Format { path: path.clone(), source })?;
+            let unknown = MANAGED_CURSOR_INFO.unknown(&node.value);
             let put = context.metadata.put(&path, node.value, Expected::Version(node.stat.version)).await;
             let version = match put {
                 Ok(stat) => stat.version,
@@ -245,7 +277,7 @@ impl ManagedLedger {
                 }
                 Err(source) => return Err(metadata_error(&path, source)),
             };
-            let mut store = Store::new(&info, version);
+            let mut store = Store::new(&info, unknown, version);
             let acks = match store.in_info {
                 None => acks_of_info(&info, &self.line),
                 Some(ledger) => match replay(context, ledger).await {
@@ -255,8 +287,8 @@ impl ManagedLedger {
                                 "part of a cursor's ledger is lost: messages that were acknowledged last are repeated, and if the cursor was \
                                  moved back last, that has to be done again");
                         }
-                        let (acks, properties) = replay.finish(&self.line);
-                        store.set_properties(properties);
+                        let (acks, attached) = replay.finish(&self.line);
+                        store.set_attached(attached);
                         acks
                     }
                     // Nothing was ever written there: the node has the position.
@@ -323,13 +355,17 @@ impl ManagedLedger {
         if closed_at.is_some_and(|version| version != found) {
             return Err(contended());
         }
+        let info = decode_node::<ManagedLedgerInfo>(&node.value)
+            .map_err(|source| OpenError::Format { path: path.clone(), source })?;
+        // What lies in tiered storage would stay there for ever.
+        if let Some(ledger) = offloaded(&info) {
+            return Err(OpenError::Offloaded { name: name.to_owned(), ledger });
+        }
         // Whoever opens it at the same time fails here or there, before any of its cursors goes.
         node.stat = match context.metadata.put(&path, node.value.clone(), Expected::Version(found)).await {
             Err(error) if error.is_bad_version() => return Err(contended()),
             claimed => claimed.map_err(metadata_error)?,
         };
-        let info = decode_node::<ManagedLedgerInfo>(&node.value)
-            .map_err(|source| OpenError::Format { path: path.clone(), source })?;
         for child in context.metadata.children(&path).await.map_err(metadata_error)? {
             let child = format!("{path}/{child}");
             let node = context.metadata.get(&child).await.map_err(metadata_error)?;
@@ -391,9 +427,7 @@ async fn replay(context: &Context, ledger: LedgerId) -> Result<Option<(Replay, O
             read => break read?,
         }
     };
-    let decode = |entry: &crate::Entry| PositionInfo::decode(&entry.data[..]).ok();
-    let Some(info) = last.first().and_then(decode) else { return Ok(None) };
-    let mut replay = Replay::new(end.0, info);
+    let Some(mut replay) = last.first().and_then(|last| Replay::new(end.0, &last.data).ok()) else { return Ok(None) };
     let mut next = replay.begins_at();
     while next < end.0 {
         let read = task::read(context, ledger, EntryId(next), EntryId(end.0 - 1), REPLAY_BYTES).await;
@@ -406,7 +440,7 @@ async fn replay(context: &Context, ledger: LedgerId) -> Result<Option<(Replay, O
         };
         for entry in &entries {
             // An entry of another version that is not understood holds acknowledgements that are repeated, no more.
-            if let Some(info) = decode(entry) {
+            if let Ok(info) = PositionInfo::decode(&entry.data[..]) {
                 replay.add(entry.position.entry.0, info);
             }
         }

@@ -25,6 +25,18 @@ pub enum Read {
     AtEnd,
 }
 
+/// Entries that readers were given so far, and their bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadCounts {
+    pub cached: u64,
+    pub cached_bytes: u64,
+    /// From bookies.
+    pub fetched: u64,
+    pub fetched_bytes: u64,
+    /// Entries that left the cache because there was no room for them.
+    pub evicted: u64,
+}
+
 pub(super) struct PendingRead {
     ledger: LedgerId,
     first: EntryId,
@@ -35,6 +47,7 @@ pub(super) struct PendingRead {
 struct Waiting {
     reader: u64,
     from: Position,
+    last: Position,
     limit: ReadLimit,
 }
 
@@ -47,19 +60,41 @@ impl ManagedLedger {
     /// `reader` is any number the caller knows the reader by; entries that all readers have passed leave the cache, so
     /// [`ManagedLedger::forget_reader`] when one goes.
     pub fn read(&mut self, reader: u64, from: Position, limit: ReadLimit, out: &mut Effects) -> Read {
+        self.read_through(reader, from, Position::LATEST, limit, out)
+    }
+
+    /// The same for a reader who may not go beyond `last`: behind it is the end for him, whatever is confirmed there.
+    pub fn read_through(
+        &mut self,
+        reader: u64,
+        from: Position,
+        last: Position,
+        limit: ReadLimit,
+        out: &mut Effects,
+    ) -> Read {
         let at = self.line.at_or_after(from);
-        if at > self.last_confirmed() {
+        let last = last.min(self.last_confirmed());
+        if at > last {
             self.moved(reader, at);
             return Read::AtEnd;
         }
-        let entries = self.cached(at, limit);
+        let entries = self.cached(at, last, limit);
         if !entries.is_empty() {
             self.moved(reader, at);
             return Read::Ready(entries);
         }
         self.readers.insert(reader, at);
-        self.read_from_bookies(Waiting { reader, from: at, limit }, out);
+        self.read_from_bookies(Waiting { reader, from: at, last, limit }, out);
         Read::Pending
+    }
+
+    pub fn read_counts(&self) -> ReadCounts {
+        ReadCounts { evicted: self.cache.evicted, ..self.counts }
+    }
+
+    /// Decides the entry's consumer on a Key_Shared subscription.
+    pub fn key_hash(&mut self, entry: &Entry) -> u32 {
+        self.cache.key_hash(entry)
     }
 
     /// The reader is gone; an answer it still waits for may come nevertheless.
@@ -73,18 +108,19 @@ impl ManagedLedger {
         }
     }
 
-    fn cached(&self, from: Position, limit: ReadLimit) -> Vec<Entry> {
-        let (mut at, end) = (from, self.last_confirmed());
-        let (mut entries, mut bytes) = (Vec::new(), 0);
-        while at <= end && entries.len() < limit.max_entries.max(1) {
-            let Some(data) = self.cache.get(at).or_else(|| self.cache.get_read(at)) else { break };
-            bytes += data.len();
+    fn cached(&mut self, from: Position, last: Position, limit: ReadLimit) -> Vec<Entry> {
+        let (mut at, mut entries, mut bytes) = (from, Vec::new(), 0);
+        while at <= last && entries.len() < limit.max_entries.max(1) {
+            let Some(entry) = self.cache.get(at) else { break };
+            bytes += entry.data.len();
             if bytes > limit.max_bytes && !entries.is_empty() {
                 break;
             }
-            entries.push(Entry { position: at, data });
+            self.counts.cached_bytes += entry.data.len() as u64;
+            entries.push(entry);
             at = self.line.following(at);
         }
+        self.counts.cached += entries.len() as u64;
         entries
     }
 
@@ -131,12 +167,13 @@ impl ManagedLedger {
         let read = self.reads.swap_remove(at);
         match result {
             Ok(entries) if !entries.is_empty() => {
+                self.counts.fetched += entries.len() as u64;
+                self.counts.fetched_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
                 for waiting in read.waiting {
                     self.serve(waiting, &entries, out);
                 }
                 for entry in entries {
-                    let max_bytes = self.config.read_bytes * KEPT_READS;
-                    self.cache.push_read(entry.position, entry.data, max_bytes, &self.budget);
+                    self.cache.push_read(entry, self.config.read_bytes * KEPT_READS, &self.budget);
                 }
             }
             Ok(_) => self.fail_reads(read, None, out),
@@ -146,12 +183,14 @@ impl ManagedLedger {
 
     fn serve(&mut self, waiting: Waiting, entries: &[Entry], out: &mut Effects) {
         let skip = entries.partition_point(|entry| entry.position < waiting.from);
+        let end = entries.partition_point(|entry| entry.position <= waiting.last);
         let mut bytes = 0;
-        let fitting =
-            entries[skip..].iter().take(waiting.limit.max_entries.max(1)).enumerate().take_while(|(index, entry)| {
+        let fitting = entries[skip..end].iter().take(waiting.limit.max_entries.max(1)).enumerate().take_while(
+            |(index, entry)| {
                 bytes += entry.data.len();
                 *index == 0 || bytes <= waiting.limit.max_bytes
-            });
+            },
+        );
         let served: Vec<Entry> = fitting.map(|(_, entry)| entry.clone()).collect();
         if served.is_empty() {
             // The bytes ran out before this one's turn.

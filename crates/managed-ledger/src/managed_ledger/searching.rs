@@ -14,7 +14,7 @@ pub(super) struct Search {
 #[derive(Clone, Copy)]
 enum Wanted {
     Published { before_ms: u64, after: Position },
-    Contents { cursor: CursorId, max_entries: u64 },
+    Contents { cursor: CursorId, from: Position, max_entries: u64 },
 }
 
 impl ManagedLedger {
@@ -24,9 +24,9 @@ impl ManagedLedger {
         self.search(Wanted::Published { before_ms, after }, token, out);
     }
 
-    /// Counts what the cursor's first `max_entries` unacknowledged entries hold, by reading them. [`Effect::Scanned`] follows.
-    pub fn scan(&mut self, cursor: CursorId, max_entries: u64, token: u64, out: &mut Effects) {
-        self.search(Wanted::Contents { cursor, max_entries }, token, out);
+    /// Counts what the cursor's first `max_entries` unacknowledged entries at or behind `from` hold, by reading them. [`Effect::Scanned`] follows.
+    pub fn scan(&mut self, cursor: CursorId, from: Position, max_entries: u64, token: u64, out: &mut Effects) {
+        self.search(Wanted::Contents { cursor, from, max_entries }, token, out);
     }
 
     fn search(&mut self, wanted: Wanted, token: u64, out: &mut Effects) {
@@ -35,9 +35,9 @@ impl ManagedLedger {
                 let span = self.line.span(after);
                 (span.clone(), Work::Find { span, time_ms: before_ms })
             }
-            Wanted::Contents { cursor, max_entries } => {
+            Wanted::Contents { cursor, from, max_entries } => {
                 let acks = self.cursors.get(&cursor).map(|slot| &slot.cursor.acks);
-                let span = acks.map(|acks| acks.unacked(&self.line)).unwrap_or_default();
+                let span = acks.map(|acks| acks.unacked(&self.line).beginning_at(from)).unwrap_or_default();
                 (span.clone(), Work::Scan { span, max_entries, read_bytes: self.config.read_bytes })
             }
         };

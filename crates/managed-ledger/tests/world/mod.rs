@@ -13,7 +13,7 @@ use bookkeeper_proto::{
     AddDone, AddOp, AddSink, BookieError, BookieId, DigestType, EntryHeader, EntryId, Fenced, LedgerId, MasterKey,
 };
 use bytes::Bytes;
-use ledger::{BookieAccess, ExplicitLac, Ledgers, LedgersConfig};
+use ledger::{BookieAccess, ExplicitLac, Ledgers, LedgersConfig, NewAdd, WriterEffect};
 use managed_ledger::{
     CacheBudget, Context, Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, NewEntry, Now, OpenError,
     OpenOptions, Task,
@@ -234,6 +234,11 @@ pub(crate) const NAME: &str = "public/default/persistent/t";
 
 impl World {
     pub(crate) fn new(seed: u64, config: ManagedLedgerConfig) -> World {
+        World::with_bookies(1, seed, config)
+    }
+
+    /// So many names of one bookie.
+    pub(crate) fn with_bookies(count: usize, seed: u64, config: ManagedLedgerConfig) -> World {
         let bookie = Arc::new(MemoryBookie::default());
         let store = Arc::new(ForgetfulStore {
             inner: MemoryStore::new(),
@@ -243,12 +248,9 @@ impl World {
         let metadata: Arc<dyn MetadataStore> = store.clone();
         block_on(ledger::initialize(&*metadata, "instance")).unwrap();
         let access: Arc<dyn BookieAccess> = bookie.clone();
-        let ledgers = Ledgers::new(
-            metadata.clone(),
-            vec![(BookieId::from("bookie:3181"), access)],
-            LedgersConfig::default(),
-            StdRng::seed_from_u64(seed),
-        );
+        let bookies = (0..count).map(|number| (BookieId(format!("bookie-{number}:3181")), access.clone()));
+        let ledgers =
+            Ledgers::new(metadata.clone(), bookies.collect(), LedgersConfig::default(), StdRng::seed_from_u64(seed));
         let context = Context {
             metadata,
             ledgers: Arc::new(ledgers),
@@ -256,7 +258,12 @@ impl World {
             config: Arc::new(config),
             cache: Arc::new(CacheBudget::new(400)),
         };
-        World { bookie, store, context, now: Now { unix_ms: 1_700_000_000_000, monotonic_ms: 5_000 } }
+        World {
+            bookie,
+            store,
+            context,
+            now: Now { unix_ms: 1_700_000_000_000, monotonic_ms: 5_000, monotonic_us: 5_000_000 },
+        }
     }
 
     #[expect(clippy::result_large_err, reason = "rare")]
@@ -268,6 +275,40 @@ impl World {
 
     pub(crate) fn open(&self) -> ManagedLedger {
         self.try_open().unwrap()
+    }
+
+    /// A closed ledger with these entries, as another broker would leave it.
+    pub(crate) fn write_ledger(&self, entries: &[Vec<u8>]) -> LedgerId {
+        let mut writer = block_on(self.context.ledgers.create(vec![])).unwrap().writer;
+        let (mut effects, mut length) = (Vec::new(), 0);
+        for entry in entries {
+            let (payload, payload_crc) = (Bytes::from(entry.clone()), crc32c::crc32c(entry));
+            length += entry.len() as u64;
+            writer.add(NewAdd { prefix: &[], payload, payload_crc, owner: 0 }, &mut effects).unwrap();
+        }
+        for effect in effects {
+            if let WriterEffect::Send(op) = effect {
+                self.bookie.store(&op).unwrap();
+            }
+        }
+        let last = EntryId(entries.len() as i64 - 1);
+        block_on(self.context.ledgers.close(writer.ledger(), last, length)).unwrap();
+        writer.ledger()
+    }
+
+    /// What a reader who knows nothing else of the ledger goes by, without its header.
+    pub(crate) fn last_entry(&self, ledger: LedgerId) -> Bytes {
+        let closed = block_on(self.context.ledgers.open_recover(ledger)).unwrap();
+        let last = closed.last_confirmed;
+        block_on(self.context.ledgers.read(ledger, last, last, 0)).unwrap()[0].payload()
+    }
+
+    pub(crate) fn put(&self, path: &str, value: Vec<u8>) {
+        block_on(self.store.inner.put(path, value.into(), Expected::Any)).unwrap();
+    }
+
+    pub(crate) fn get(&self, path: &str) -> Bytes {
+        block_on(self.store.get(path)).unwrap().unwrap().value
     }
 
     pub(crate) fn pass(&mut self, ms: u64) {

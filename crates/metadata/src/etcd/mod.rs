@@ -8,7 +8,7 @@
 //! | the next number below a parent | the version of the parent's key, which is touched to take one |
 //! | created and modified times | not kept: always 0, as in the original |
 //!
-//! `wire` holds the calls, `session` the lease, `changes` the watch, `requests` what a call of the store means in
+//! `wire` holds the calls (`secured`: over TLS), `session` the lease, `changes` the watch, `requests` what a call of the store means in
 //! transactions.
 //!
 //! **What differs from the original on etcd.** Missing parents are written, as empty keys, in the transaction that adds
@@ -20,7 +20,9 @@
 //! success proves anything.
 
 mod changes;
+pub(crate) mod config;
 mod requests;
+mod secured;
 mod session;
 mod wire;
 
@@ -46,7 +48,7 @@ pub(crate) struct EtcdStore {
 }
 
 impl EtcdStore {
-    /// `endpoints` are `http://host:port` each.
+    /// `endpoints` are `http://host:port` each, or `https://host:port`.
     pub(crate) async fn connect(endpoints: &[String], options: &ConnectOptions) -> Result<EtcdStore, ConnectError> {
         let (keeper, revision) = Keeper::connect(endpoints, options).await?;
         let keeper = Arc::new(keeper);

@@ -8,11 +8,14 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Code, Status};
 
-use super::wire::Etcd;
+use super::config::Config;
+use super::secured::Way;
+use super::wire::proto::RangeRequest;
+use super::wire::{Etcd, because, below};
 use crate::remote::{Attempts, Backoff, NoSession, Room, first_session, tell_interruption};
 use crate::session::SessionCell;
 use crate::watch::Watchers;
-use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch};
+use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, secured};
 
 /// How long an orderly end may take before it is left to the lease's time to live.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
@@ -46,9 +49,21 @@ struct Lease {
 impl Keeper {
     /// Also the revision of the store at that time.
     pub(super) async fn connect(endpoints: &[String], options: &ConnectOptions) -> Result<(Keeper, i64), ConnectError> {
-        let etcd = Etcd::new(endpoints).map_err(|error| ConnectError::Refused { reason: error.to_string() })?;
+        let config = options.config_path.as_deref().map(|path| secured::read(path, Config::parse));
+        let config = config.transpose()?.unwrap_or_default();
+        let etcd = match endpoints.iter().map(|endpoint| endpoint.strip_prefix("https://")).collect::<Option<Vec<_>>>()
+        {
+            Some(servers) => {
+                let way = Way::new(servers.into_iter().map(str::to_owned).collect(), &config)?;
+                Etcd::secured(way)
+            }
+            None if config.wants_tls => {
+                return Err(ConnectError::Unprotected("`useTls: true` needs addresses with https://"));
+            }
+            None => Etcd::new(endpoints).map_err(|error| ConnectError::Refused { reason: error.to_string() })?,
+        };
         let keeper = Keeper {
-            etcd,
+            etcd: etcd.with_login(config.login),
             endpoints: endpoints.join(","),
             // etcd counts whole seconds.
             ttl_seconds: options.session_timeout.as_secs().max(1).try_into().unwrap_or(i64::MAX),
@@ -62,11 +77,12 @@ impl Keeper {
             closed: AtomicBool::new(false),
         };
         let open = || async {
-            keeper.grant().await.map_err(|status| match status.code() {
-                Code::Unauthenticated | Code::PermissionDenied => {
+            keeper.first_lease().await.map_err(|status| match status.code() {
+                // The last one: a wrong password, or none.
+                Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => {
                     NoSession::Ever(ConnectError::Refused { reason: status.message().to_owned() })
                 }
-                _ => NoSession::Yet(status.message().to_owned()),
+                _ => NoSession::Yet(because(&status)),
             })
         };
         let first = first_session(&keeper.endpoints, options.connect_deadline, open).await?;
@@ -75,6 +91,14 @@ impl Keeper {
         *keeper.lease.lock() = Some(first);
         let revision = keeper.revision();
         Ok((keeper, revision))
+    }
+
+    /// Leases are given to strangers, too: whether we are let in shows when we read.
+    async fn first_lease(&self) -> Result<Lease, Status> {
+        let (key, range_end) = below("/");
+        let any = RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() };
+        timeout(GRANT_WITHIN, self.etcd.range(any)).await.map_err(|_| Status::deadline_exceeded("no answer"))??;
+        self.grant().await
     }
 
     async fn grant(&self) -> Result<Lease, Status> {

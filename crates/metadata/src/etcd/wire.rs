@@ -2,16 +2,22 @@
 
 use std::error::Error as _;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream;
+use tokio::sync::Mutex;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
+
+use super::secured::Way;
+use crate::secured::Login;
 
 #[allow(clippy::all, unreachable_pub, reason = "generated")]
 pub(super) mod proto {
@@ -21,9 +27,10 @@ pub(super) mod proto {
 use proto::compare::{Result as Is, Target, TargetUnion};
 use proto::request_op::Request as Op;
 use proto::{
-    Compare, DeleteRangeRequest, KeyValue, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
-    LeaseKeepAliveResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, RangeRequest, RangeResponse,
-    RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    AuthenticateRequest, AuthenticateResponse, Compare, DeleteRangeRequest, KeyValue, LeaseGrantRequest,
+    LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+    PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchCreateRequest,
+    WatchRequest, WatchResponse,
 };
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
@@ -35,24 +42,39 @@ const PONG_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(super) struct Etcd {
     channel: Channel,
+    user: Option<Arc<User>>,
 }
+
+struct User {
+    login: Login,
+    /// Held while a new one is fetched, which costs the server a slow hash. `None`: no server has asked for one yet.
+    token: Mutex<Option<Token>>,
+}
+
+type Token = AsciiMetadataValue;
 
 impl Etcd {
     /// `endpoints` are `http://host:port` each.
     pub(super) fn new(endpoints: &[String]) -> Result<Etcd, tonic::transport::Error> {
-        let prepared = endpoints.iter().map(|endpoint| {
-            Ok(Endpoint::from_shared(endpoint.clone())?
-                .connect_timeout(CONNECT_WITHIN)
-                .http2_keep_alive_interval(PING_EVERY)
-                .keep_alive_timeout(PONG_WITHIN)
-                .tcp_nodelay(true))
-        });
+        let prepared = endpoints.iter().map(|endpoint| Ok(prepared(Endpoint::from_shared(endpoint.clone())?)));
         let prepared = prepared.collect::<Result<Vec<_>, tonic::transport::Error>>()?;
         let channel = match prepared.as_slice() {
             [one] => one.connect_lazy(),
             many => Channel::balance_list(many.iter().cloned()),
         };
-        Ok(Etcd { channel })
+        Ok(Etcd { channel, user: None })
+    }
+
+    /// Over TLS.
+    pub(super) fn secured(way: Arc<Way>) -> Etcd {
+        // Where it leads, the way knows.
+        let endpoint = prepared(Endpoint::from_static("http://etcd"));
+        let connector = tower::service_fn(move |uri| Arc::clone(&way).connect(uri));
+        Etcd { channel: endpoint.connect_with_connector_lazy(connector), user: None }
+    }
+
+    pub(super) fn with_login(self, login: Option<Login>) -> Etcd {
+        Etcd { user: login.map(|login| Arc::new(User { login, token: Mutex::new(None) })), ..self }
     }
 
     pub(super) async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
@@ -95,19 +117,58 @@ impl Etcd {
         let request_union = Some(proto::watch_request::RequestUnion::CreateRequest(create));
         // The watch lasts as long as our side of the stream.
         let requests = stream::iter([WatchRequest { request_union }]).chain(stream::pending());
+        // A watch with a token that has ended is merely cancelled, so it gets a new one.
+        let token = match &self.user {
+            Some(user) => self.log_in(&user.login).await?,
+            None => None,
+        };
         let mut grpc = self.ready().await?;
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        Ok(grpc.streaming(Request::new(requests), path, ProstCodec::default()).await?.into_inner())
+        Ok(grpc.streaming(with_token(requests, token), path, ProstCodec::default()).await?.into_inner())
     }
 
+    /// What is refused for its token has had no effect, and is asked once more with a new one.
     async fn unary<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
+    where
+        Q: prost::Message + Clone + Send + Sync + 'static,
+        A: prost::Message + Default + Send + Sync + 'static,
+    {
+        let Some(user) = &self.user else { return self.call(path, request, None).await };
+        let tried = user.token.lock().await.clone();
+        match self.call(path, request.clone(), tried.clone()).await {
+            Err(status) if wants_token(&status) => self.call(path, request, self.token_after(user, tried).await?).await,
+            answer => answer,
+        }
+    }
+
+    async fn token_after(&self, user: &User, refused: Option<Token>) -> Result<Option<Token>, Status> {
+        let mut token = user.token.lock().await;
+        if *token == refused {
+            *token = self.log_in(&user.login).await?;
+        }
+        Ok(token.clone())
+    }
+
+    /// `None`: the servers let everybody in, as they do until all their clients have got a login.
+    async fn log_in(&self, login: &Login) -> Result<Option<Token>, Status> {
+        let request = AuthenticateRequest { name: login.user.clone(), password: login.password.clone() };
+        let answer: AuthenticateResponse = match self.call("/etcdserverpb.Auth/Authenticate", request, None).await {
+            Err(status) if status.code() == Code::FailedPrecondition => return Ok(None),
+            answer => answer?,
+        };
+        let mut token: Token = answer.token.parse().map_err(|_| Status::unauthenticated("a token that is no text"))?;
+        token.set_sensitive(true);
+        Ok(Some(token))
+    }
+
+    async fn call<Q, A>(&self, path: &'static str, request: Q, token: Option<Token>) -> Result<A, Status>
     where
         Q: prost::Message + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
     {
         let mut grpc = self.ready().await?;
         let codec = ProstCodec::default();
-        Ok(grpc.unary(Request::new(request), PathAndQuery::from_static(path), codec).await?.into_inner())
+        Ok(grpc.unary(with_token(request, token), PathAndQuery::from_static(path), codec).await?.into_inner())
     }
 
     async fn ready(&self) -> Result<Grpc<Channel>, Status> {
@@ -115,6 +176,40 @@ impl Etcd {
         let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(LARGEST_ANSWER_BYTES);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         Ok(grpc)
+    }
+}
+
+fn with_token<T>(message: T, token: Option<Token>) -> Request<T> {
+    let mut request = Request::new(message);
+    if let Some(token) = token {
+        request.metadata_mut().insert("token", token);
+    }
+    request
+}
+
+/// The token has ended, there was none, or rights have changed since it was given. Only the first has a code of its own.
+fn wants_token(status: &Status) -> bool {
+    let words = ["user name is empty", "revision of auth store is old", "revision in header is old"];
+    status.code() == Code::Unauthenticated || words.iter().any(|words| status.message().contains(words))
+}
+
+fn prepared(endpoint: Endpoint) -> Endpoint {
+    endpoint
+        .connect_timeout(CONNECT_WITHIN)
+        .http2_keep_alive_interval(PING_EVERY)
+        .keep_alive_timeout(PONG_WITHIN)
+        .tcp_nodelay(true)
+}
+
+/// What went wrong, with the cause that says most.
+pub(super) fn because(status: &Status) -> String {
+    let mut last = status.source();
+    while let Some(deeper) = last.and_then(|cause| cause.source()) {
+        last = Some(deeper);
+    }
+    match last {
+        Some(cause) => format!("{}: {cause}", status.message()),
+        None => status.message().to_owned(),
     }
 }
 

@@ -16,9 +16,12 @@
 //! and deletions regardless of version are not sent twice, because the second could act on what others did in between; nor are values
 //! that not every server takes ([`sizes`]).
 
+pub(crate) mod config;
 mod requests;
 mod session;
 mod sizes;
+mod tunnel;
+mod way;
 
 use std::sync::Arc;
 
@@ -46,7 +49,7 @@ impl ZooKeeperStore {
         chroot: Option<&str>,
         options: &ConnectOptions,
     ) -> Result<ZooKeeperStore, ConnectError> {
-        let keeper = Arc::new(Keeper::connect(servers.join(","), chroot, options).await?);
+        let keeper = Arc::new(Keeper::connect(servers, chroot, options).await?);
         let task = tokio::spawn(keeper.clone().keep());
         Ok(ZooKeeperStore { keeper, task })
     }

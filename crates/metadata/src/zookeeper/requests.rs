@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
-use zookeeper_client::{Acls, Client, CreateMode as ZkMode, Error as ZkError, Stat as ZkStat};
+use zookeeper_client::{Client, CreateMode as ZkMode, Error as ZkError, Stat as ZkStat};
 
 use super::session::Keeper;
 use super::sizes::Sizes;
@@ -212,7 +212,7 @@ impl<'a> Request<'a> {
                         None => parent_of(path).unwrap_or("/"),
                     };
                     self.repeat(|client: Client| async move {
-                        client.mkdir(parent, &ZkMode::Persistent.with_acls(Acls::anyone_all())).await
+                        client.mkdir(parent, &self.keeper.way.new_node(ZkMode::Persistent)).await
                     })
                     .await?;
                 }
@@ -224,7 +224,7 @@ impl<'a> Request<'a> {
     async fn add_once(&self, path: &str, value: &Bytes, mode: ZkMode) -> Result<(String, Stat), Fault> {
         let sequential = matches!(mode, ZkMode::PersistentSequential | ZkMode::EphemeralSequential);
         let create = |client: Client| async move {
-            let (stat, sequence) = client.create(path, value, &mode.with_acls(Acls::anyone_all())).await?;
+            let (stat, sequence) = client.create(path, value, &self.keeper.way.new_node(mode)).await?;
             let path = if sequential { format!("{path}{sequence}") } else { path.to_owned() };
             Ok((path, convert(&stat, client.session_id().0)))
         };

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use zookeeper_client::{
-    Acls, AddWatchMode, Client, CreateMode, Error as ZkError, EventType, PersistentWatcher, SessionState as ZkState,
+    AddWatchMode, Client, CreateMode, Error as ZkError, EventType, PersistentWatcher, SessionState as ZkState,
     WatchedEvent,
 };
 
 use super::sizes::Sizes;
+use super::way::Way;
 use crate::remote::{Attempts, Backoff, NoSession, Room, first_session, tell_interruption};
 use crate::session::SessionCell;
 use crate::watch::Watchers;
@@ -27,6 +28,7 @@ const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 pub(super) struct Keeper {
     servers: String,
+    pub(super) way: Arc<Way>,
     chroot: Option<String>,
     session_timeout: Duration,
     pub(super) operation_timeout: Duration,
@@ -58,13 +60,15 @@ enum Turn {
 
 impl Keeper {
     pub(super) async fn connect(
-        servers: String,
+        servers: &[String],
         chroot: Option<&str>,
         options: &ConnectOptions,
     ) -> Result<Keeper, ConnectError> {
+        let way = Arc::new(Way::to(servers, options).await?);
         let keeper = Keeper {
-            sizes: Sizes::new(servers.clone(), options),
-            servers,
+            sizes: Sizes::new(way.clone(), options),
+            way,
+            servers: servers.join(","),
             chroot: chroot.map(str::to_owned),
             session_timeout: options.session_timeout,
             operation_timeout: options.operation_timeout,
@@ -81,7 +85,8 @@ impl Keeper {
                 ZkError::AuthFailed => {
                     NoSession::Ever(ConnectError::Refused { reason: "authentication failed".into() })
                 }
-                ZkError::NoHosts => NoSession::Yet("no server can be reached".to_owned()),
+                ZkError::NoAuth => NoSession::Ever(ConnectError::Refused { reason: "its nodes are not for us".into() }),
+                ZkError::NoHosts => NoSession::Yet(keeper.way.obstacle()),
                 error => NoSession::Yet(error.to_string()),
             })
         };
@@ -94,10 +99,9 @@ impl Keeper {
 
     /// One try to get a session.
     async fn open(&self) -> Result<Live, ZkError> {
-        let connector = Client::connector().with_session_timeout(self.session_timeout).with_fail_eagerly();
-        let mut client = connector.connect(&self.servers).await?;
+        let mut client = self.way.session(self.session_timeout).await?;
         if let Some(chroot) = &self.chroot {
-            client.mkdir(chroot, &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
+            client.mkdir(chroot, &self.way.new_node(CreateMode::Persistent)).await?;
             client = client.chroot(chroot.clone()).expect("the path of the chroot was checked");
         }
         let events = client.watch("/", AddWatchMode::PersistentRecursive).await?;

@@ -4,14 +4,16 @@
 //! would do so again each time. So what not every server takes is tried beforehand, in a session of its own, with a request that
 //! changes nothing.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
-use zookeeper_client::{Client, Error as ZkError};
+use zookeeper_client::Error as ZkError;
 
 use super::requests::is_unanswered;
+use super::way::Way;
 use crate::{ConnectOptions, MetadataError, path};
 
 /// What one packet may hold by ZooKeeper's default for `jute.maxbuffer`: every server takes as much.
@@ -32,7 +34,7 @@ const NOWHERE: &str = "/hulse-size-trial";
 const AROUND_TRIAL: usize = 20 + NOWHERE.len();
 
 pub(super) struct Sizes {
-    servers: String,
+    way: Arc<Way>,
     /// What a packet may hold on this side: `jute.maxbuffer`.
     ours: usize,
     within: Duration,
@@ -43,9 +45,9 @@ pub(super) struct Sizes {
 }
 
 impl Sizes {
-    pub(super) fn new(servers: String, options: &ConnectOptions) -> Sizes {
+    pub(super) fn new(way: Arc<Way>, options: &ConnectOptions) -> Sizes {
         Sizes {
-            servers,
+            way,
             ours: options.max_packet_bytes,
             within: options.operation_timeout,
             taken: AtomicUsize::new(EVERY_SERVER_TAKES),
@@ -93,8 +95,7 @@ impl Sizes {
 
     async fn is_taken(&self, packet: usize) -> Result<bool, MetadataError> {
         let trial = async {
-            let connector = Client::connector().with_session_timeout(self.within).with_fail_eagerly();
-            let client = connector.connect(&self.servers).await?;
+            let client = self.way.session(self.within).await?;
             let value = vec![0; packet - AROUND_TRIAL];
             // Once more, in case that the connection was lost for another reason.
             for _ in 0..2 {

@@ -6,10 +6,12 @@ use bytes::{Bytes, BytesMut};
 use pulsar_proto::batch::BatchReader;
 use pulsar_proto::command::decode_command;
 use pulsar_proto::compression::{compress, decompress};
+use pulsar_proto::entry_facts::key_hash;
 use pulsar_proto::frame::{encode_command, encode_payload_command};
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::{CommandAck, CommandSend, CompressionType, KeyValue, MessageIdData, MessageMetadata};
-use pulsar_proto::{FrameDecoder, MessageId, NamespaceName, PayloadBlock, TopicName, entry_metadata};
+use pulsar_proto::transaction::role_of;
+use pulsar_proto::{EntryFacts, FrameDecoder, MessageId, NamespaceName, PayloadBlock, TopicName, entry_metadata};
 
 /// The limit that is given to everything that takes one.
 pub(crate) const LIMIT_BYTES: usize = 1 << 16;
@@ -57,6 +59,9 @@ fn read_frames(bytes: &[u8]) {
 }
 
 fn read_entry(bytes: &[u8]) {
+    let facts = EntryFacts::of(bytes);
+    assert!(facts.messages > 0 && facts.block_at as usize <= bytes.len());
+    let _ = (key_hash(bytes), role_of(bytes));
     let entry = Bytes::copy_from_slice(bytes);
     let _ = entry_metadata::peek(&entry);
     if let Ok(Ok(block)) = entry_metadata::strip(entry).map(PayloadBlock::parse) {

@@ -2,7 +2,7 @@ use std::fs;
 use std::sync::Arc;
 
 use bookkeeper_proto::ledger_path::ledger_path;
-use bookkeeper_proto::{BookieId, DigestType, LedgerId, LedgerMetadata, LedgerState};
+use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
 use bytes::Bytes;
 use ledger::{Ledgers, LedgersConfig};
 use metadata::{Expected, MetadataStore};
@@ -136,75 +136,12 @@ fn say_id(call: &mut Call<'_, '_>, ledger: LedgerId) -> Result<(), Failure> {
     call.console.say(format!("ledgerID: {id}"))
 }
 
-/// One line with all fields, in the original's order and names.
 fn shown(node: &Node) -> String {
-    let metadata = &node.metadata;
-    let mut fields = vec![
-        format!("formatVersion={}", format_version(&node.bytes)),
-        format!("ensembleSize={}", metadata.ensemble_size),
-        format!("writeQuorumSize={}", metadata.write_quorum),
-        format!("ackQuorumSize={}", metadata.ack_quorum),
-    ];
-    match metadata.state {
-        LedgerState::Open => fields.push("state=OPEN".to_owned()),
-        LedgerState::InRecovery => fields.push("state=IN_RECOVERY".to_owned()),
-        LedgerState::Closed { last_entry, length } => {
-            fields.extend(["state=CLOSED".to_owned(), format!("length={length}"), format!("lastEntryId={last_entry}")]);
-        }
-    }
-    if let (Some(digest), Some(password)) = (metadata.digest, &metadata.password) {
-        fields.push(format!("digestType={}", digest_name(digest)));
-        fields.push(format!("password={}", base64(password)));
-    }
-    let ensemble = |bookies: &[BookieId]| bookies.iter().map(|bookie| bookie.0.as_str()).collect::<Vec<_>>().join(", ");
-    let segments: Vec<String> = metadata
-        .segments
-        .iter()
-        .map(|segment| format!("{}=[{}]", segment.first_entry, ensemble(&segment.bookies)))
-        .collect();
-    fields.push(format!("ensembles={{{}}}", segments.join(", ")));
-    let custom: Vec<String> = metadata.custom.iter().map(|(key, value)| format!("{key}={}", base64(value))).collect();
-    fields.push(format!("customMetadata={{{}}}", custom.join(", ")));
-    format!("LedgerMetadata{{{}}}", fields.join(", "))
+    node.metadata.whole_line(&format_version(&node.bytes))
 }
 
 /// The number in the first line of the bytes, which were decoded before.
 fn format_version(bytes: &[u8]) -> String {
     let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
     String::from_utf8_lossy(line).rsplit('\t').next().unwrap_or_default().to_owned()
-}
-
-/// The names of the original's client, in which HMAC is MAC.
-fn digest_name(digest: DigestType) -> &'static str {
-    match digest {
-        DigestType::Crc32 => "CRC32",
-        DigestType::Hmac => "MAC",
-        DigestType::Crc32c => "CRC32C",
-        DigestType::Dummy => "DUMMY",
-    }
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::from("base64:");
-    for three in bytes.chunks(3) {
-        let bits = (0..3).fold(0u32, |bits, i| bits << 8 | u32::from(three.get(i).copied().unwrap_or(0)));
-        for i in 0..4 {
-            let digit = DIGITS[(bits >> (18 - 6 * i)) as usize & 63];
-            text.push(if i <= three.len() { char::from(digit) } else { '=' });
-        }
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::base64;
-
-    #[test]
-    fn base64_with_padding() {
-        for (bytes, text) in [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")] {
-            assert_eq!(base64(bytes.as_bytes()), format!("base64:{text}"));
-        }
-    }
 }

@@ -14,7 +14,6 @@ mod ledgers;
 use ::auto_recovery::UnderReplication;
 use bookkeeper_proto::LedgersRoot;
 use bookkeeper_proto::layout::LEDGERS_ROOT;
-use metadata::ConnectOptions;
 
 use crate::command_line::Given;
 use crate::formats::Formats;
@@ -57,7 +56,7 @@ async fn with_metadata(act: Act, call: &mut Call<'_, '_>) -> Result<(), Failure>
             "ledgers root `{root}` is not supported here: expected `{LEDGERS_ROOT}`"
         )));
     }
-    let (uri, store) = (uri.to_string(), metadata::connect(&uri.store, &ConnectOptions::default()).await?);
+    let (uri, store) = (uri.to_string(), metadata::connect(&uri.store, &call.settings.connecting).await?);
     let (uri, store) = (uri.as_str(), &store);
     let nodes = &UnderReplication::new(store.clone(), &LedgersRoot::default());
     if act.knows_paths_of_ledgers() {

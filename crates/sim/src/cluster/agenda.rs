@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::brokers::Traffic;
 use super::network::{Request, Route, Subject};
 
 /// Time since the history began. Only the agenda moves it on.
@@ -49,6 +50,8 @@ pub(super) enum Event {
     },
     /// A write to the metadata store takes effect long after its writer gave it up.
     LateWrite(Box<dyn FnOnce() + Send>),
+    /// Between brokers and those who use their topics.
+    Traffic(Traffic),
 }
 
 /// Clones see the same agenda.
@@ -117,6 +120,7 @@ impl Event {
         match self {
             Event::Answer { route, .. } | Event::Deadline(route) | Event::Broken(route) => Some(route.client),
             Event::Alarm { client, .. } => Some(*client),
+            Event::Traffic(traffic) => traffic.broker(),
             Event::Step(_)
             | Event::Fault(_)
             | Event::FaultEnds(_)
@@ -138,6 +142,7 @@ impl Hash for Event {
             Event::Committed { bookie, life } => (bookie, life).hash(state),
             Event::Alarm { client, .. } => client.hash(state),
             Event::LateWrite(_) => {}
+            Event::Traffic(traffic) => traffic.hash(state),
         }
     }
 }

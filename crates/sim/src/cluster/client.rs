@@ -69,11 +69,11 @@ impl Client {
         (Ways(all.collect()), StdRng::seed_from_u64(self.rng.random()))
     }
 
-    /// For creating one ledger with these quorums, on bookies that are drawn.
-    pub(super) fn ledgers_with(&mut self, quorums: Quorums) -> Arc<Ledgers> {
+    /// For creating ledgers with these quorums, on bookies that are drawn. `planted`: misleads recoveries.
+    pub(super) fn ledgers_with(&mut self, quorums: Quorums, planted: Option<Planted>) -> Arc<Ledgers> {
         let mut order: Vec<usize> = (0..self.bookies).collect();
         order.shuffle(&mut self.rng);
-        ledgers(&self.store, &self.network, self.number, &order, (quorums, None), &mut self.rng)
+        ledgers(&self.store, &self.network, self.number, &order, (quorums, planted), &mut self.rng)
     }
 }
 

@@ -11,26 +11,42 @@ use crate::harness::Counts;
 
 /// A history that broke a promise, without what it did not need for that.
 #[derive(Clone, Debug)]
-pub struct Violation {
-    pub plan: Plan,
+pub struct Violation<P = Plan> {
+    pub seed: u64,
+    pub plan: P,
     pub broken: Broken,
     pub story: Vec<String>,
 }
 
-impl fmt::Display for Violation {
+impl<P: fmt::Debug> fmt::Display for Violation<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for line in &self.story {
             writeln!(f, "{line}")?;
         }
         writeln!(f, "\n{:#?}\n", self.plan)?;
-        write!(f, "seed {}: {}", self.plan.seed, self.broken)
+        write!(f, "seed {}: {}", self.seed, self.broken)
+    }
+}
+
+/// Plays a history, and tells its story if that is wanted.
+type Play<P> = fn(&P, bool) -> (Result<Outcome, Broken>, Vec<String>);
+
+impl<P: Clone> Violation<P> {
+    /// Plays what is left of a history that fails, to tell its story.
+    pub(super) fn tell(seed: u64, plan: P, play: Play<P>) -> Box<Violation<P>> {
+        let (played, story) = play(&plan, true);
+        let broken = played.err().unwrap_or_else(|| Broken("the same plan does not fail again".to_owned()));
+        Box::new(Violation { seed, plan, broken, story })
     }
 }
 
 /// What many histories showed together.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Survey {
-    /// Histories in which a writer was fenced, a ledger was recovered or an ensemble changed.
+    /// A history counts in which one of these happened.
+    troubles: &'static [&'static str],
+    /// These have to happen at least once, too.
+    others: &'static [&'static str],
     pub histories: u64,
     /// The others: they prove nothing.
     pub idle: u64,
@@ -44,12 +60,18 @@ impl fmt::Display for Survey {
     }
 }
 
-/// What makes a history count.
-const TROUBLED: [&str; 3] = ["add fenced", "recovered", "ensemble changed"];
-
 impl Survey {
+    /// Of histories of ledgers: a writer was fenced, a ledger was recovered or an ensemble changed.
+    pub fn of_ledgers() -> Survey {
+        Survey::new(&["add fenced", "recovered", "ensemble changed"], &[])
+    }
+
+    pub(super) fn new(troubles: &'static [&'static str], others: &'static [&'static str]) -> Survey {
+        Survey { troubles, others, histories: 0, idle: 0, counts: Counts::new() }
+    }
+
     pub fn add(&mut self, outcome: &Outcome) {
-        let counts = TROUBLED.iter().any(|what| outcome.counts.contains_key(what));
+        let counts = self.troubles.iter().any(|what| outcome.counts.contains_key(what));
         *(if counts { &mut self.histories } else { &mut self.idle }) += 1;
         for (what, times) in &outcome.counts {
             *self.counts.entry(what).or_default() += times;
@@ -58,7 +80,8 @@ impl Survey {
 
     /// Whatever should have happened at least once and did not.
     pub fn missing(&self) -> Vec<&'static str> {
-        TROUBLED.into_iter().filter(|what| !self.counts.contains_key(what)).collect()
+        let all = self.troubles.iter().chain(self.others).copied();
+        all.filter(|what| !self.counts.contains_key(what)).collect()
     }
 }
 
@@ -68,10 +91,5 @@ impl Survey {
 /// A promise was broken: what is left of the history, with its story.
 pub fn explore(seed: u64, planted: Option<Planted>) -> Result<Outcome, Box<Violation>> {
     let plan = Plan { planted, ..Plan::draw(seed) };
-    play(&plan, false).0.map_err(|_| {
-        let plan = shrink(plan);
-        let (played, story) = play(&plan, true);
-        let broken = played.err().unwrap_or_else(|| Broken("the same plan does not fail again".to_owned()));
-        Box::new(Violation { plan, broken, story })
-    })
+    play(&plan, false).0.map_err(|_| Violation::tell(seed, shrink(plan), play))
 }

@@ -16,6 +16,7 @@ use super::client::Client;
 use super::machine::{Crash, Machine};
 use super::network::{Direction, Network};
 use super::plan::{Plan, Work};
+use super::promises::Promises;
 use super::scene::Scene;
 use super::store::LATEST_WRITE;
 use super::tasks::Tasks;
@@ -39,8 +40,17 @@ pub struct Outcome {
 
 /// Plays a history to its end, or until a promise is broken. `story`: whether it is written down.
 pub fn play(plan: &Plan, story: bool) -> (Result<Outcome, Broken>, Vec<String>) {
-    let scene = Scene::new(if story { Record::telling() } else { Record::default() });
-    let played = quietly(|| History::new(plan, &scene).live());
+    play_on(Promises::default(), story, |scene| History::new(plan, scene).live())
+}
+
+/// Sets the scene for a history; `live` plays it there, and answers with the digest.
+pub(super) fn play_on(
+    promises: Promises,
+    story: bool,
+    live: impl FnOnce(&Scene) -> Result<u64, Broken>,
+) -> (Result<Outcome, Broken>, Vec<String>) {
+    let scene = Scene::new(if story { Record::telling() } else { Record::default() }, promises);
+    let played = quietly(|| live(&scene));
     // What is planned refers to those who planned it.
     scene.agenda.clear();
     let (counts, story) = scene.take_record().into_parts();
@@ -225,6 +235,7 @@ impl<'a> History<'a> {
             // Who waited may be gone.
             Event::Alarm { wake, .. } => drop(wake.send(())),
             Event::LateWrite(write) => write(),
+            Event::Traffic(_) => unreachable!("there are no brokers here"),
         }
         self.settle()
     }

@@ -7,6 +7,8 @@
 //! Read first: [`Plan`], `promises.rs` (what has to hold), `history.rs` (the order of things).
 
 mod agenda;
+mod around;
+pub mod brokers;
 mod client;
 mod draw;
 mod errands;

@@ -321,7 +321,13 @@ impl Access {
 impl BookieAccess for Access {
     fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
         let (ledger, entry, owner, seat, sink) = (op.ledger, op.entry, op.owner, op.seat, sink.clone());
-        let taker = Box::new(move |result| sink.added(vec![AddDone { ledger, entry, owner, seat, result }]));
+        let scene = self.network.scene.clone();
+        let taker = Box::new(move |result| {
+            if matches!(result, Err(BookieError::Fenced { .. })) {
+                scene.count("writer hears that it is fenced");
+            }
+            sink.added(vec![AddDone { ledger, entry, owner, seat, result }]);
+        });
         let what = if op.recovery { "give back" } else { "add" };
         self.network.send(self.route, Subject { what, ledger, entry }, taker, |reply| Request::Add { op, reply });
     }

@@ -15,6 +15,8 @@ pub(super) struct Promises {
     ledgers: BTreeMap<LedgerId, Ledger>,
     /// Whose metadata were written since somebody looked.
     changed: Vec<LedgerId>,
+    /// Somebody else counts what is sent: only what is confirmed is known here.
+    lengths_are_unknown: bool,
 }
 
 /// What is known about one ledger.
@@ -31,6 +33,11 @@ struct Ledger {
 }
 
 impl Promises {
+    /// For ledgers whose writers are not the history's own.
+    pub(super) fn of_strangers() -> Promises {
+        Promises { lengths_are_unknown: true, ..Promises::default() }
+    }
+
     /// The payload of the entry that the ledger's writer sends next.
     pub(super) fn new_entry(&mut self, id: LedgerId, len: usize) -> Bytes {
         let Some(ledger) = self.ledgers.get_mut(&id) else { return Bytes::new() };
@@ -65,7 +72,7 @@ impl Promises {
             );
             let expected = ledger.length_to(last_entry);
             promise!(
-                expected == Some(length),
+                expected == Some(length) || self.lengths_are_unknown,
                 "ledger {id} is closed at entry {last_entry} with {length} bytes, of {expected:?} that were sent"
             );
         }
@@ -85,6 +92,19 @@ impl Promises {
         if let Some(ledger) = self.ledgers.get_mut(&id) {
             ledger.is_deleted = true;
         }
+    }
+
+    /// Somebody was told that an entry is written, and so are all before it.
+    pub(super) fn vouched(&mut self, id: LedgerId, entry: EntryId) -> Result<(), Broken> {
+        let Some(ledger) = self.ledgers.get_mut(&id) else { return Err(Broken(format!("nobody knows ledger {id}"))) };
+        if let Some((last_entry, _)) = ledger.end {
+            promise!(
+                entry <= last_entry,
+                "somebody is told that entry {entry} of ledger {id} is written, but the ledger is closed at entry {last_entry}"
+            );
+        }
+        ledger.confirmed = ledger.confirmed.max(entry);
+        Ok(())
     }
 
     /// The writer was told that an entry is written.

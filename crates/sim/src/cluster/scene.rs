@@ -19,10 +19,10 @@ pub(super) struct Scene {
 }
 
 impl Scene {
-    pub(super) fn new(record: Record) -> Scene {
+    pub(super) fn new(record: Record, promises: Promises) -> Scene {
         Scene {
             agenda: Agenda::default(),
-            promises: Arc::default(),
+            promises: Arc::new(Mutex::new(promises)),
             record: Arc::new(Mutex::new(record)),
             broken: Arc::default(),
         }

@@ -8,51 +8,53 @@ const MOST_PLAYS: u32 = 1_500;
 
 /// The plan with as few steps and faults as possible. It fails, too, if the given one does; perhaps for another reason.
 pub(super) fn shrink(plan: Plan) -> Plan {
-    let mut smallest = Smallest { plan, plays: 0 };
-    loop {
-        let before = smallest.plays;
+    Smallest::new(plan, |plan| play(plan, false).0.is_err()).shrink(|smallest| {
         let mut has_shrunk = smallest.calm_down();
         has_shrunk |= smallest.leave_out(|plan| plan.faults.len(), |plan, range| drop(plan.faults.drain(range)));
         has_shrunk |= smallest.leave_out(|plan| plan.steps.len(), |plan, range| drop(plan.steps.drain(range)));
         has_shrunk |= smallest.add_less();
-        if !has_shrunk || smallest.plays >= MOST_PLAYS || smallest.plays == before {
-            return smallest.plan;
-        }
-    }
+        has_shrunk
+    })
 }
 
-struct Smallest {
-    plan: Plan,
+pub(super) struct Smallest<P> {
+    plan: P,
+    fails: fn(&P) -> bool,
     plays: u32,
 }
 
-impl Smallest {
+impl<P: Clone> Smallest<P> {
+    pub(super) fn new(plan: P, fails: fn(&P) -> bool) -> Smallest<P> {
+        Smallest { plan, fails, plays: 0 }
+    }
+
+    /// Goes through all changes again and again, until none is left that can be kept.
+    pub(super) fn shrink(mut self, change: fn(&mut Smallest<P>) -> bool) -> P {
+        loop {
+            let before = self.plays;
+            if !change(&mut self) || self.plays >= MOST_PLAYS || self.plays == before {
+                return self.plan;
+            }
+        }
+    }
+
     /// Keeps the change if the history still fails.
-    fn try_change(&mut self, change: impl FnOnce(&mut Plan)) -> bool {
+    fn try_change(&mut self, change: impl FnOnce(&mut P)) -> bool {
         if self.plays >= MOST_PLAYS {
             return false;
         }
         let mut plan = self.plan.clone();
         change(&mut plan);
         self.plays += 1;
-        let fails = play(&plan, false).0.is_err();
+        let fails = (self.fails)(&plan);
         if fails {
             self.plan = plan;
         }
         fails
     }
 
-    /// Good weather.
-    fn calm_down(&mut self) -> bool {
-        let weather = self.plan.weather;
-        let mut has_shrunk = weather.breaks > 0.0 && self.try_change(|plan| plan.weather.breaks = 0.0);
-        has_shrunk |= weather.stragglers > 0.0 && self.try_change(|plan| plan.weather.stragglers = 0.0);
-        has_shrunk |= weather.metadata_failures > 0.0 && self.try_change(|plan| plan.weather.metadata_failures = 0.0);
-        has_shrunk
-    }
-
     /// Halves first, then ever smaller pieces, down to single ones.
-    fn leave_out(&mut self, len: fn(&Plan) -> usize, remove: fn(&mut Plan, std::ops::Range<usize>)) -> bool {
+    pub(super) fn leave_out(&mut self, len: fn(&P) -> usize, remove: fn(&mut P, std::ops::Range<usize>)) -> bool {
         let mut has_shrunk = false;
         let mut piece = len(&self.plan).div_ceil(2);
         while piece > 0 {
@@ -65,6 +67,17 @@ impl Smallest {
             }
             piece /= 2;
         }
+        has_shrunk
+    }
+}
+
+impl Smallest<Plan> {
+    /// Good weather.
+    fn calm_down(&mut self) -> bool {
+        let weather = self.plan.weather;
+        let mut has_shrunk = weather.breaks > 0.0 && self.try_change(|plan| plan.weather.breaks = 0.0);
+        has_shrunk |= weather.stragglers > 0.0 && self.try_change(|plan| plan.weather.stragglers = 0.0);
+        has_shrunk |= weather.metadata_failures > 0.0 && self.try_change(|plan| plan.weather.metadata_failures = 0.0);
         has_shrunk
     }
 

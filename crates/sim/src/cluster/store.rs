@@ -70,6 +70,16 @@ impl Store {
         way.blocked_until = until.max(way.blocked_until);
     }
 
+    /// Whether somebody has cut the way to the servers.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.scene.agenda.now() < self.way.lock().blocked_until
+    }
+
+    /// The session, as the servers have it.
+    pub(super) fn server(&self) -> &MemoryStore {
+        &self.session
+    }
+
     pub(super) fn calm(&self) {
         self.way.lock().weather.calm();
     }

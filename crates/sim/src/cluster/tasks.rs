@@ -16,6 +16,16 @@ pub(super) struct Tasks<T> {
     next: u64,
 }
 
+/// What came of letting one task run.
+pub(super) enum Step<T> {
+    /// It waits again.
+    Ran,
+    /// It came to its end.
+    Ended(T),
+    /// There was none: all wait.
+    Idle,
+}
+
 struct Task<T> {
     client: usize,
     future: Pin<Box<dyn Future<Output = T>>>,
@@ -58,21 +68,35 @@ impl<T> Tasks<T> {
     /// Runs woken tasks until one of them ends; `None`: all wait.
     pub(super) fn run(&mut self, scheduling: &mut SmallRng) -> Option<T> {
         loop {
+            match self.step(scheduling) {
+                Step::Ran => {}
+                Step::Ended(output) => return Some(output),
+                Step::Idle => return None,
+            }
+        }
+    }
+
+    /// Lets one of the woken tasks run once.
+    pub(super) fn step(&mut self, scheduling: &mut SmallRng) -> Step<T> {
+        loop {
             let task = {
                 let mut woken = self.woken.0.lock();
                 let choices = woken.len();
                 match choices {
-                    0 => return None,
+                    0 => return Step::Idle,
                     1 => woken.swap_remove(0),
                     _ => woken.swap_remove(scheduling.random_range(0..choices)),
                 }
             };
             // Gone with its client, or ended before somebody woke it.
             let Some(found) = self.running.get_mut(&task) else { continue };
-            if let Poll::Ready(output) = found.future.as_mut().poll(&mut Context::from_waker(&found.waker)) {
-                self.running.remove(&task);
-                return Some(output);
-            }
+            return match found.future.as_mut().poll(&mut Context::from_waker(&found.waker)) {
+                Poll::Ready(output) => {
+                    self.running.remove(&task);
+                    Step::Ended(output)
+                }
+                Poll::Pending => Step::Ran,
+            };
         }
     }
 

@@ -8,8 +8,8 @@ use pulsar_proto::TopicName;
 use regex::Regex;
 use tokio::time::{Instant, sleep_until};
 
-use super::connect;
 use super::show::Style;
+use crate::access::Cluster;
 use crate::failure::Failure;
 use crate::pace::Pace;
 use crate::runtime::{self, Stop};
@@ -105,19 +105,19 @@ impl From<Position> for InitialPosition {
     }
 }
 
-pub(super) fn run(url: &str, arguments: &Arguments) -> Result<(), Failure> {
+pub(super) fn run(cluster: &Cluster, arguments: &Arguments) -> Result<(), Failure> {
     if arguments.subscription_name.is_empty() {
         return Err(Failure::Usage("Subscription name is not provided.".to_owned()));
     }
     let consumed = Cell::new(0);
-    let done = runtime::block_on(consume(url, arguments, &consumed));
+    let done = runtime::block_on(consume(cluster, arguments, &consumed));
     say(&format!("{} messages successfully consumed", consumed.get()));
     done
 }
 
-async fn consume(url: &str, arguments: &Arguments, consumed: &Cell<u64>) -> Result<(), Failure> {
+async fn consume(cluster: &Cluster, arguments: &Arguments, consumed: &Cell<u64>) -> Result<(), Failure> {
     let mut stop = Stop::listen()?;
-    let client = connect(url)?;
+    let client = cluster.client();
     let topics = match arguments.regex {
         true => matching(&client, &arguments.topic).await?,
         false => vec![arguments.topic.clone()],

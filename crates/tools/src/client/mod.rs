@@ -8,20 +8,20 @@ mod show;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use client::{Client, ClientOptions, ServiceUrl};
 
+use crate::access::Access;
 use crate::failure::Failure;
-use crate::refused::Refused;
 use crate::terminal::complain;
 
 /// Options that all of them have.
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// Binary protocol address of the cluster; several brokers with commas: pulsar://HOST:PORT,HOST:PORT
-    #[arg(short, long, global = true, value_name = "URL", default_value = "pulsar://localhost:6650")]
-    url: String,
+    /// Binary protocol address of the cluster; several brokers with commas: pulsar://HOST:PORT,HOST:PORT; over TLS: pulsar+ssl://…
+    /// [default: brokerServiceUrl of the configuration file, else pulsar://localhost:6650]
+    #[arg(short, long, global = true, value_name = "URL")]
+    url: Option<String>,
     #[command(flatten)]
-    refused: Refused,
+    access: Access,
     #[command(subcommand)]
     command: Command,
 }
@@ -38,13 +38,7 @@ pub enum Command {
 
 /// 0: everything was done; 1: not everything, and standard error says why.
 pub fn run(arguments: Arguments) -> ExitCode {
-    let Arguments { url, command, .. } = arguments;
-    let done = match command {
-        Command::Produce(arguments) => produce::run(&url, &arguments),
-        Command::Consume(arguments) => consume::run(&url, &arguments),
-        Command::Read(arguments) => read::run(&url, &arguments),
-    };
-    match done {
+    match serve(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             complain(&format!("hulse client: {}", failure.explain()));
@@ -53,6 +47,11 @@ pub fn run(arguments: Arguments) -> ExitCode {
     }
 }
 
-fn connect(url: &str) -> Result<Client, Failure> {
-    Ok(Client::new(url.parse::<ServiceUrl>()?, ClientOptions::default()))
+fn serve(Arguments { url, access, command }: &Arguments) -> Result<(), Failure> {
+    let cluster = access.cluster(url.as_deref(), &["PULSAR_CLIENT_CONF"])?;
+    match command {
+        Command::Produce(arguments) => produce::run(&cluster, arguments),
+        Command::Consume(arguments) => consume::run(&cluster, arguments),
+        Command::Read(arguments) => read::run(&cluster, arguments),
+    }
 }

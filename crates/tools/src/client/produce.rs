@@ -7,7 +7,7 @@ use clap::Args;
 use client::{Batching, OutgoingMessage, ProducerOptions};
 use tokio::time::{Instant, sleep_until};
 
-use super::connect;
+use crate::access::Cluster;
 use crate::failure::Failure;
 use crate::pace::Pace;
 use crate::runtime::{self, Stop};
@@ -51,22 +51,22 @@ pub struct Arguments {
 
 const MAX_MESSAGES: usize = 1000;
 
-pub(super) fn run(url: &str, arguments: &Arguments) -> Result<(), Failure> {
+pub(super) fn run(cluster: &Cluster, arguments: &Arguments) -> Result<(), Failure> {
     let messages = messages(arguments)?;
     let produced = Cell::new(0);
-    let done = runtime::block_on(produce(url, arguments, &messages, &produced));
+    let done = runtime::block_on(produce(cluster, arguments, &messages, &produced));
     say(&format!("{} messages successfully produced", produced.get()));
     done
 }
 
 async fn produce(
-    url: &str,
+    cluster: &Cluster,
     arguments: &Arguments,
     messages: &[OutgoingMessage],
     produced: &Cell<u64>,
 ) -> Result<(), Failure> {
     let mut stop = Stop::listen()?;
-    let client = connect(url)?;
+    let client = cluster.client();
     let batching = (!arguments.disable_batching).then(Batching::default);
     let producer = client.producer(&arguments.topic, ProducerOptions { batching, ..Default::default() }).await?;
     let pace = Pace::new(Instant::now(), arguments.rate);

@@ -7,8 +7,8 @@ use client::{ReaderOptions, StartPosition};
 use pulsar_proto::MessageId as Id;
 use tokio::time::{Instant, sleep_until};
 
-use super::connect;
 use super::show::Style;
+use crate::access::Cluster;
 use crate::failure::Failure;
 use crate::pace::Pace;
 use crate::runtime::{self, Stop};
@@ -41,20 +41,25 @@ pub struct Arguments {
     queue_size: u32,
 }
 
-pub(super) fn run(url: &str, arguments: &Arguments) -> Result<(), Failure> {
+pub(super) fn run(cluster: &Cluster, arguments: &Arguments) -> Result<(), Failure> {
     let from = position(&arguments.start_message_id, arguments.start_message_id_inclusive)?;
     let read = Cell::new(0);
-    let done = runtime::block_on(read_messages(url, arguments, from, &read));
+    let done = runtime::block_on(read_messages(cluster, arguments, from, &read));
     say(&format!("{} messages successfully read", read.get()));
     done
 }
 
-async fn read_messages(url: &str, arguments: &Arguments, from: StartPosition, read: &Cell<u64>) -> Result<(), Failure> {
+async fn read_messages(
+    cluster: &Cluster,
+    arguments: &Arguments,
+    from: StartPosition,
+    read: &Cell<u64>,
+) -> Result<(), Failure> {
     let mut stop = Stop::listen()?;
-    let client = connect(url)?;
+    let client = cluster.client();
     let defaults = ReaderOptions::default();
     let receiver_queue = if arguments.queue_size > 0 { arguments.queue_size } else { defaults.receiver_queue };
-    let reader = client.reader(&arguments.topic, from, ReaderOptions { receiver_queue }).await?;
+    let reader = client.reader(&arguments.topic, from, ReaderOptions { receiver_queue, ..Default::default() }).await?;
     let pace = Pace::new(Instant::now(), arguments.rate);
     let all = async {
         while arguments.num_messages == 0 || read.get() < arguments.num_messages {

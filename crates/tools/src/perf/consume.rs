@@ -98,7 +98,7 @@ struct Plan {
 
 async fn consume(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     let arguments = &plan.arguments;
-    let client = arguments.common.client()?;
+    let client = thread.cluster.client();
     let options = ConsumerOptions {
         subscription_type: arguments.subscription_type.into(),
         initial_position: arguments.subscription_position.into(),

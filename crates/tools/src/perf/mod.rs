@@ -14,11 +14,10 @@ mod run;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use client::{Client, ClientOptions, ServiceUrl};
 use pulsar_proto::TopicName;
 
+use crate::access::{Access, Cluster};
 use crate::failure::Failure;
-use crate::refused::Refused;
 use crate::terminal::complain;
 
 #[derive(Debug, Subcommand)]
@@ -37,9 +36,10 @@ struct Common {
     /// Topics: as many as --num-topics, or one that they are all named after (NAME-0, NAME-1, …)
     #[arg(required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Binary protocol address of the cluster
-    #[arg(short = 'u', long, value_name = "URL", default_value = "pulsar://localhost:6650")]
-    service_url: String,
+    /// Binary protocol address of the cluster; over TLS: pulsar+ssl://HOST:PORT [default: brokerServiceUrl of the configuration file, else
+    /// pulsar://localhost:6650]
+    #[arg(short = 'u', long, value_name = "URL")]
+    service_url: Option<String>,
     /// Topics
     #[arg(short = 't', long, visible_alias = "num-topic", value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..))]
@@ -59,7 +59,7 @@ struct Common {
     #[arg(long, value_name = "FILE")]
     histogram_file: Option<String>,
     #[command(flatten)]
-    refused: Refused,
+    access: Access,
 }
 
 /// 0: everything was done; 1: not everything, and standard error says why.
@@ -95,10 +95,11 @@ impl Common {
         }
     }
 
-    fn client(&self) -> Result<Client, Failure> {
-        let url = self.service_url.parse::<ServiceUrl>()?;
-        let connections_per_broker = self.max_connections as usize;
-        Ok(Client::new(url, ClientOptions { connections_per_broker, ..Default::default() }))
+    fn cluster(&self) -> Result<Cluster, Failure> {
+        let variables = ["PULSAR_PERFTEST_CONF", "PULSAR_CLIENT_CONF"];
+        let mut cluster = self.access.cluster(self.service_url.as_deref(), &variables)?;
+        cluster.options.connections_per_broker = self.max_connections as usize;
+        Ok(cluster)
     }
 }
 

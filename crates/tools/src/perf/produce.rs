@@ -160,7 +160,7 @@ const MESSAGES_A_READING: u64 = 16;
 
 async fn produce(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     let Arguments { rate, num_messages, num_test_threads, .. } = plan.arguments;
-    let client = plan.arguments.common.client()?;
+    let client = thread.cluster.client();
     // Tags are microseconds after this.
     let epoch = Instant::now();
     let warm_at_us = Arc::new(std::sync::atomic::AtomicU64::new(u64::MAX));
@@ -251,6 +251,7 @@ fn options(
         max_pending_bytes: arguments.memory_limit / (topics * arguments.num_producers as usize),
         send_timeout: (arguments.send_timeout > 0).then(|| Duration::from_secs(arguments.send_timeout)),
         on_receipt: Some(Arc::new(on_receipt)),
+        schema: None,
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Common;
 use super::meter::{Counts, Meter};
 use super::report::{self, HistogramLog, Kind};
+use crate::access::Cluster;
 use crate::failure::Failure;
 use crate::runtime::{self, Stop};
 use crate::terminal::{complain, say};
@@ -20,6 +21,7 @@ use crate::terminal::{complain, say};
 #[derive(Clone)]
 pub(super) struct Thread {
     pub(super) index: u32,
+    pub(super) cluster: Arc<Cluster>,
     pub(super) meter: Arc<Meter>,
     pub(super) control: Control,
 }
@@ -69,6 +71,7 @@ pub(super) fn run<F>(
 where
     F: Future<Output = Result<(), Failure>>,
 {
+    let cluster = Arc::new(common.cluster()?);
     let mut log = common.histogram_file.as_deref().map(HistogramLog::create).transpose()?;
     let (ready, is_ready) = std::sync::mpsc::channel();
     let (begin, begun) = watch::channel(None);
@@ -77,7 +80,7 @@ where
     let mut running = Vec::new();
     let mut meters = Vec::new();
     for index in 0..threads {
-        let thread = Thread { index, meter: Arc::default(), control: control.clone() };
+        let thread = Thread { index, cluster: cluster.clone(), meter: Arc::default(), control: control.clone() };
         meters.push(thread.meter.clone());
         let work = work.clone();
         let body = move || {
@@ -108,10 +111,10 @@ where
         false => Err(Failure::Run("it was over before the server had answered everything".to_owned())),
     };
     // What failed before it began has nothing to tell but why.
-    if end.is_ok() || total.counts.messages > 0 {
-        say(&report::aggregated(kind, common.json, &total.counts, total.took));
-    }
-    if total.counts.messages > 0 && total.counts.latency.is_empty() {
+    let is_heard = (end.is_ok() || total.counts.messages > 0)
+        && say(&report::aggregated(kind, common.json, &total.counts, total.took));
+    // Whoever has left with the figures needs no advice on them.
+    if is_heard && total.counts.messages > 0 && total.counts.latency.is_empty() {
         complain(
             "hulse perf: it was over within the warm-up, so no latency counts. With --warmup-time 0 every message counts.",
         );

@@ -30,7 +30,7 @@ pub(crate) struct Server {
     port: u16,
     /// etcd's, for other members; unused.
     peer_port: u16,
-    more: &'static [&'static str],
+    more: Vec<String>,
     process: Child,
 }
 
@@ -40,19 +40,20 @@ impl Server {
         Server::start_with(kind, &[])
     }
 
-    /// `more`: arguments of its JVM, or of etcd.
-    pub(crate) fn start_with(kind: Kind, more: &'static [&'static str]) -> Option<Server> {
+    /// `more`: arguments of its JVM, or of etcd; `PORT` in them is that for clients. ZooKeeper with a key store speaks only TLS there.
+    pub(crate) fn start_with(kind: Kind, more: &[&str]) -> Option<Server> {
         if !installed(kind) {
             assert!(
                 std::env::var_os("HULSE_TEST_ALL_SERVERS").is_none(),
-                "{kind:?} is not installed: apt-get install zookeeper etcd-server"
+                "{kind:?} is not installed: apt-get install zookeeper etcd-server etcd-client"
             );
             println!("skipped: {kind:?} is not installed");
             return None;
         }
         let folder = tempfile::Builder::new().prefix("hulse-servers-").tempdir().unwrap();
         let (port, peer_port) = (free_port(), free_port());
-        let process = spawn(kind, folder.path(), port, peer_port, more);
+        let more: Vec<String> = more.iter().map(|argument| argument.replace("PORT", &port.to_string())).collect();
+        let process = spawn(kind, folder.path(), port, peer_port, &more);
         let server = Server { kind, folder, port, peer_port, more, process };
         server.wait();
         Some(server)
@@ -82,7 +83,7 @@ impl Server {
 
     /// On the same data and port, after [`Server::kill`].
     pub(crate) async fn start_again(&mut self) {
-        self.process = spawn(self.kind, self.folder.path(), self.port, self.peer_port, self.more);
+        self.process = spawn(self.kind, self.folder.path(), self.port, self.peer_port, &self.more);
         while !self.listens() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -127,18 +128,20 @@ impl Drop for Server {
     }
 }
 
-fn spawn(kind: Kind, folder: &Path, port: u16, peer_port: u16, more: &[&str]) -> Child {
+fn spawn(kind: Kind, folder: &Path, port: u16, peer_port: u16, more: &[String]) -> Child {
     let data = folder.join("data");
     let mut command = match kind {
         Kind::ZooKeeper => {
             let config = folder.join("zoo.cfg");
+            let is_secure = more.iter().any(|argument| argument.contains("keyStore"));
+            let client = if is_secure { "secureClient" } else { "client" };
             let lines = [
                 // Sessions last from two ticks on.
                 "tickTime=200".into(),
                 "maxSessionTimeout=30000".into(),
                 format!("dataDir={}", data.display()),
-                format!("clientPort={port}"),
-                "clientPortAddress=127.0.0.1".into(),
+                format!("{client}Port={port}"),
+                format!("{client}PortAddress=127.0.0.1"),
                 "admin.enableServer=false".into(),
                 "maxClientCnxns=0".into(),
             ];
@@ -151,7 +154,8 @@ fn spawn(kind: Kind, folder: &Path, port: u16, peer_port: u16, more: &[&str]) ->
                 "-XX:TieredStopAtLevel=1",
                 "-XX:+UseSerialGC",
                 "-cp",
-                ZOOKEEPER_JAR,
+                // TLS needs one that its manifest leaves out.
+                &format!("{ZOOKEEPER_JAR}:/usr/share/java/netty-codec.jar"),
             ])
             .args(more)
             .arg("org.apache.zookeeper.server.quorum.QuorumPeerMain")
@@ -191,10 +195,10 @@ fn installed(kind: Kind) -> bool {
     };
     match kind {
         Kind::ZooKeeper => on_path("java") && Path::new(ZOOKEEPER_JAR).exists(),
-        Kind::Etcd => on_path("etcd"),
+        Kind::Etcd => on_path("etcd") && on_path("etcdctl"),
     }
 }
 
-fn free_port() -> u16 {
+pub(crate) fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }

@@ -22,7 +22,7 @@ impl History<'_> {
                 if !self.clients[client].is_alive {
                     return;
                 }
-                let ledgers = self.clients[client].ledgers_with(quorums);
+                let ledgers = self.clients[client].ledgers_with(quorums, None);
                 let errand = Errand { ledgers: ledgers.clone(), tries: 20, ..self.errand(client, false) };
                 self.tasks.spawn(client, async move {
                     let created = errand.create().await;

@@ -6,9 +6,15 @@ import java.util.TreeSet;
 
 import org.apache.pulsar.client.admin.PulsarAdmin;
 import org.apache.pulsar.client.admin.PulsarAdminException;
+import org.apache.pulsar.client.admin.TopicPolicies;
 import org.apache.pulsar.client.api.Consumer;
 import org.apache.pulsar.client.api.MessageId;
 import org.apache.pulsar.client.api.Producer;
+import org.apache.pulsar.client.api.SubscriptionType;
+import org.apache.pulsar.common.policies.data.BacklogQuota;
+import org.apache.pulsar.common.policies.data.BacklogQuota.BacklogQuotaType;
+import org.apache.pulsar.common.policies.data.BacklogQuota.RetentionPolicy;
+import org.apache.pulsar.common.policies.data.RetentionPolicies;
 import org.apache.pulsar.common.policies.data.SubscriptionStats;
 import org.apache.pulsar.common.policies.data.TenantInfo;
 import org.apache.pulsar.common.policies.data.TopicStats;
@@ -48,6 +54,7 @@ final class Administration {
         admin.topics().deleteSubscription(topic, "sub");
         Check.equal(List.of(), admin.topics().getSubscriptions(topic), "subscriptions afterwards");
 
+        policies(admin.topicPolicies(), topic);
         admin.topics().delete(topic);
         admin.topics().deletePartitionedTopic(partitioned);
         Check.equal(List.of(), admin.topics().getList("java/admin"), "topics afterwards");
@@ -55,6 +62,25 @@ final class Administration {
         admin.namespaces().deleteNamespace("java/admin");
         admin.tenants().deleteTenant("java");
         Check.that(!admin.tenants().getTenants().contains("java"), "the tenant is gone");
+    }
+
+    /** What is set for one topic. */
+    private static void policies(TopicPolicies policies, String topic) throws Exception {
+        Check.equal(null, policies.getMaxProducers(topic), "a limit that was not set");
+        Check.equal(0, policies.getMaxProducers(topic, true), "the broker's");
+        policies.setMaxProducers(topic, 3);
+        policies.setRetention(topic, new RetentionPolicies(10, 20));
+        policies.setMessageTTL(topic, 60);
+        policies.setSubscriptionTypesEnabled(topic, Set.of(SubscriptionType.Shared));
+        BacklogQuota quota = BacklogQuota.builder().limitSize(1000).retentionPolicy(RetentionPolicy.producer_exception).build();
+        policies.setBacklogQuota(topic, quota, BacklogQuotaType.destination_storage);
+        Check.equal(3, policies.getMaxProducers(topic), "producers");
+        Check.equal(new RetentionPolicies(10, 20), policies.getRetention(topic), "retention");
+        Check.equal(60, policies.getMessageTTL(topic), "time to live");
+        Check.equal(Set.of(SubscriptionType.Shared), policies.getSubscriptionTypesEnabled(topic), "types");
+        Check.equal(quota, policies.getBacklogQuotaMap(topic).get(BacklogQuotaType.destination_storage), "quota");
+        policies.removeMaxProducers(topic);
+        Check.equal(null, policies.getMaxProducers(topic), "a limit that was removed");
     }
 
     /** Ten messages published, four acknowledged. */

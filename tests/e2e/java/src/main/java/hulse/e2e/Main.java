@@ -41,8 +41,19 @@ public final class Main {
         SHORT.put("operations", Operations::run);
         SHORT.put("end-of-topic", Operations::endOfTopic);
         SHORT.put("schemas", Schemas::run);
-        SHORT.put("transactions", Operations::transactions);
+        SHORT.put("transactions", Transactions::run);
     }
+
+    /** These are long, or need a server that is prepared for them. */
+    private static final Map<String, Scenario> NAMED = Map.of(
+            "million", Exchanges::million,
+            "no-transactions", Operations::transactions,
+            "transform", Transforming::run,
+            "leave", Transactions::leave,
+            "take-over", Transactions::takeOver,
+            "transaction-times", TransactionCosts::times,
+            "abort", TransactionCosts::abort,
+            "hold", TransactionCosts::hold);
 
     public static void main(String[] arguments) throws Exception {
         List<String> all = List.of(arguments);
@@ -78,12 +89,9 @@ public final class Main {
     }
 
     private static Scenario scenario(String name) {
-        if (name.equals("million")) {
-            return Exchanges::million;
-        }
-        Scenario found = SHORT.get(name);
+        Scenario found = SHORT.getOrDefault(name, NAMED.get(name));
         if (found == null) {
-            throw new IllegalArgumentException("no scenario `" + name + "`: expected one of " + SHORT.keySet() + " or million");
+            throw new IllegalArgumentException("no scenario `" + name + "`: expected one of " + SHORT.keySet() + " or " + NAMED.keySet());
         }
         return found;
     }

@@ -1,0 +1,209 @@
+use policies::Policies;
+use proptest::prelude::*;
+use serde_json::json;
+
+use super::*;
+use crate::PolicyName;
+
+/// Tenant `t` with the admin `admin`, and what its namespace `t/n` grants.
+struct Stored {
+    tenant: TenantInfo,
+    grants: Grants,
+}
+
+impl Stored {
+    fn new(prefix: bool) -> Stored {
+        let policies: Policies = serde_json::from_value(json!({
+            "auth_policies": {
+                "namespace_auth": {"producer": ["produce"], "consumer": ["consume"], "team-*": ["produce"], "*-reader": ["consume"]},
+                "destination_auth": {
+                    "persistent://t/n/one": {"of-one": ["produce", "consume"], "one-*": ["consume"]},
+                    "persistent://t/n/one-partition-3": {"of-three": ["produce"]},
+                },
+                "subscription_auth_roles": {"kept": ["consumer"], "free": []},
+            },
+            "subscription_auth_mode": if prefix { "Prefix" } else { "None" },
+        }))
+        .unwrap();
+        let tenant = TenantInfo { admin_roles: Some(vec!["admin".to_owned()]), ..TenantInfo::default() };
+        Stored { tenant, grants: Grants::of(&policies).unwrap() }
+    }
+}
+
+fn settings(wildcards: bool) -> Authorization {
+    Authorization { super_users: BTreeSet::from(["root".to_owned(), "proxy".to_owned()]), wildcards }
+}
+
+fn caller(who: &str) -> Caller {
+    let (original, role) = who.split_once("@").map_or((None, who), |(original, proxy)| (Some(original), proxy));
+    Caller::new(Some(role.into()), original.map(Into::into), None)
+}
+
+fn decide(
+    who: &str,
+    right: Right,
+    topic: &str,
+    subscription: &str,
+    wildcards: bool,
+    prefix: bool,
+) -> Result<(), Denied> {
+    let stored = Stored::new(prefix);
+    let topic = TopicName::parse(&format!("t/n/{topic}")).unwrap();
+    let facts = Facts {
+        tenant: Some(&stored.tenant),
+        grants: Some(&stored.grants),
+        is_system_topic: topic.local_name().starts_with("__"),
+        topic: Some(&topic),
+        subscription: Some(subscription).filter(|name| !name.is_empty()),
+    };
+    settings(wildcards).decide(&caller(who), right, facts)
+}
+
+/// Who may do it: those of `yes` and nobody else of the usual six.
+fn check(right: Right, topic: &str, yes: &str) {
+    for who in ["nobody", "producer", "consumer", "of-one", "admin", "root"] {
+        let may = decide(who, right, topic, "", false, false).is_ok();
+        assert_eq!(may, yes.split(' ').any(|one| one == who), "{who}: {right} on {topic}");
+    }
+}
+
+#[test]
+fn rights_follow_grants() {
+    use Right::{Namespace, Tenant, Topic};
+    let everybody = "nobody producer consumer of-one admin root";
+    check(Right::Open, "x", everybody);
+    check(Right::SuperUser, "x", "root");
+    check(Right::Broker(crate::BrokerOperation::ListBrokers), "x", "root");
+    check(Right::TenantAdmin, "x", "admin root");
+    check(Right::NamespacePolicy(PolicyName::Ttl, crate::Access::Read), "x", "admin root");
+    check(Right::TopicPolicy(PolicyName::Ttl, crate::Access::Read), "one", "admin root");
+
+    for operation in TenantOperation::ALL {
+        let only_root = matches!(operation, TenantOperation::ListTenants | TenantOperation::CreateTenant);
+        check(Tenant(*operation), "x", if only_root { "root" } else { "admin root" });
+    }
+    for operation in NamespaceOperation::ALL {
+        let yes = match operation.name() {
+            "GET_TOPICS" | "GET_BUNDLE" => "producer consumer admin root",
+            "UNSUBSCRIBE" | "CLEAR_BACKLOG" => "consumer admin root",
+            _ => "admin root",
+        };
+        check(Namespace(*operation), "x", yes);
+    }
+    for operation in TopicOperation::ALL {
+        let (other, one, system) = match operation.name() {
+            "LOOKUP" | "GET_STATS" | "GET_METADATA" => {
+                ("producer consumer admin root", "producer consumer of-one admin root", "producer consumer admin root")
+            }
+            "PRODUCE" => ("producer admin root", "producer of-one admin root", "root"),
+            "TERMINATE" | "COMPACT" | "OFFLOAD" | "UNLOAD" | "TRIM_TOPIC" | "DELETE_METADATA" | "UPDATE_METADATA" => {
+                ("admin root", "admin root", "admin root")
+            }
+            _ => ("consumer admin root", "consumer of-one admin root", "admin root"),
+        };
+        check(Topic(*operation), "other", other);
+        check(Topic(*operation), "one", one);
+        check(Topic(*operation), "one-partition-3", one);
+        check(Topic(*operation), "__change_events", system);
+    }
+}
+
+#[test]
+fn a_partition_has_its_own_grants_and_those_of_its_topic() {
+    let produce = Right::Topic(TopicOperation::Produce);
+    for (who, topic, may) in [
+        ("of-three", "one-partition-3", true),
+        ("of-three", "one-partition-4", false),
+        ("of-three", "one", false),
+        ("of-one", "one-partition-4", true),
+        ("of-one", "one-partition-x", false),
+        ("of-one", "one2", false),
+    ] {
+        assert_eq!(decide(who, produce, topic, "", false, false).is_ok(), may, "{who} on {topic}");
+    }
+}
+
+#[test]
+fn patterns_count_when_they_are_switched_on() {
+    for (who, right, topic, may) in [
+        ("team-a", TopicOperation::Produce, "x", true),
+        ("team-", TopicOperation::Produce, "x", true),
+        ("team", TopicOperation::Produce, "x", false),
+        ("team-a", TopicOperation::Consume, "x", false),
+        ("a-reader", TopicOperation::Consume, "x", true),
+        ("a-reader-", TopicOperation::Consume, "x", false),
+        ("one-a", TopicOperation::Consume, "one-partition-0", true),
+        ("one-a", TopicOperation::Consume, "x", false),
+    ] {
+        let right = Right::Topic(right);
+        assert_eq!(decide(who, right, topic, "", true, false).is_ok(), may, "{who}: {right} on {topic}");
+        assert!(decide(who, right, topic, "", false, false).is_err(), "{who}: patterns are off");
+    }
+}
+
+#[test]
+fn subscriptions_may_be_kept_for_some() {
+    let consume = Right::Topic(TopicOperation::Consume);
+    for (who, subscription, prefix, expected) in [
+        ("consumer", "kept", false, "yes"),
+        ("of-one", "kept", false, "no"),
+        ("admin", "kept", false, "yes"),
+        ("of-one", "free", false, "yes"),
+        ("of-one", "other", false, "yes"),
+        ("of-one", "other", true, "prefix"),
+        ("of-one", "of-one-a", true, "yes"),
+        ("of-one", "", true, "yes"),
+        ("admin", "other", true, "yes"),
+        ("nobody", "nobody-a", true, "no"),
+    ] {
+        let got = match decide(who, consume, "one", subscription, false, prefix) {
+            Ok(()) => "yes",
+            Err(Denied::Prefix { .. }) => "prefix",
+            Err(_) => "no",
+        };
+        assert_eq!(got, expected, "{who} with `{subscription}`");
+    }
+}
+
+#[test]
+fn behind_a_proxy_both_have_to_have_the_right() {
+    let produce = Right::Topic(TopicOperation::Produce);
+    for (who, may) in [
+        ("producer@proxy", true),
+        ("nobody@proxy", false),
+        ("producer@nobody", false),
+        ("root@nobody", false),
+        ("admin@producer", true),
+    ] {
+        assert_eq!(decide(who, produce, "x", "", false, false).is_ok(), may, "{who}");
+    }
+    assert!(decide("producer@proxy", Right::SuperUser, "x", "", false, false).is_err());
+}
+
+#[test]
+fn what_cannot_be_decided_is_refused() {
+    let settings = settings(true);
+    let stored = Stored::new(false);
+    let topic = TopicName::parse("t/n/x").unwrap();
+    let whole =
+        Facts { tenant: Some(&stored.tenant), grants: Some(&stored.grants), topic: Some(&topic), ..Facts::default() };
+    let produce = Right::Topic(TopicOperation::Produce);
+    let no_right = Err(Denied::NoRight { role: "producer".to_owned() });
+    assert_eq!(settings.decide(&caller("producer"), produce, whole), Ok(()));
+    assert_eq!(settings.decide(&caller("producer"), produce, Facts { tenant: None, ..whole }), Err(Denied::NoTenant));
+    assert_eq!(settings.decide(&caller("producer"), produce, Facts { grants: None, ..whole }), no_right);
+    assert_eq!(settings.decide(&caller("producer"), produce, Facts { topic: None, ..whole }), no_right);
+    assert_eq!(settings.decide(&Caller::default(), Right::Open, whole), Err(Denied::NoRole));
+}
+
+proptest! {
+    /// Whoever is named nowhere has nothing, whatever he is called.
+    #[test]
+    fn strangers_have_nothing(name in "[^*]{0,12}") {
+        let named = ["producer", "consumer", "of-one", "of-three", "admin", "root", "proxy"];
+        prop_assume!(!named.contains(&name.as_str()));
+        for operation in TopicOperation::ALL {
+            prop_assert!(decide(&name.replace('@', ""), Right::Topic(*operation), "one", "", false, false).is_err());
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! From words to a verb with its values, as the original's parser reads them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use pulsar_proto::TopicName;
+use serde_json::Value;
+
+use crate::failure::Failure;
+use crate::help;
+use crate::table::{Opt, Verb, groups};
+use crate::values::{self, Kind};
+
+/// What goes before the group.
+#[derive(Default)]
+pub(crate) struct Root {
+    /// Name and value; a flag's value is `true`.
+    pub(crate) options: BTreeMap<&'static str, String>,
+}
+
+/// Without the values: one of them may be a secret.
+impl fmt::Debug for Root {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.options.keys()).finish()
+    }
+}
+
+/// Name, whether a value follows, about.
+pub(crate) const ROOT_OPTIONS: [(&str, bool, &str); 11] = [
+    (
+        "--admin-url",
+        true,
+        "HTTP address of a broker or proxy (default: that of client.conf, else http://localhost:8080)",
+    ),
+    (
+        "--conf-file",
+        true,
+        "Configuration file, as client.conf (default: that of $PULSAR_CLIENT_CONF, then conf/client.conf)",
+    ),
+    ("--context", true, "Instead of that file, ~/.config/hulse/contexts/TEXT.conf (default: $HULSE_CONTEXT)"),
+    ("--auth-plugin", true, "How to show who you are: token, basic, tls, oauth2, or the original's class"),
+    ("--auth-params", true, "What to show, such as token:TEXT or file:///PATH"),
+    ("--request-timeout", true, "Seconds that an answer may take (default 300)"),
+    ("--tls-allow-insecure", false, "Believe any server, also one that listens in; for trials"),
+    ("--tls-trust-cert-path", true, "File with the certificates of believed authorities"),
+    ("--tls-enable-hostname-verification", false, "The server's certificate must name its host"),
+    ("--tls-provider", true, "Accepted; there is one"),
+    ("--output", true, "text (as the original prints it), json or table"),
+];
+
+/// What was asked for.
+#[derive(Debug)]
+pub(crate) enum Wanted {
+    Version,
+    Help(String),
+    Run(Root, Box<Order>),
+}
+
+/// A verb with values for its places.
+#[derive(Debug)]
+pub(crate) struct Order {
+    pub(crate) verb: Verb,
+    /// By option or argument; only those that were given or have a default.
+    pub(crate) values: BTreeMap<&'static str, Value>,
+}
+
+impl Order {
+    pub(crate) fn text(&self, name: &str) -> &str {
+        self.values.get(name).and_then(Value::as_str).unwrap_or_default()
+    }
+
+    pub(crate) fn is(&self, name: &str) -> bool {
+        self.values.get(name) == Some(&Value::Bool(true))
+    }
+
+    /// The topic that is the verb's argument.
+    pub(crate) fn topic(&self) -> Result<TopicName, Failure> {
+        let name = if self.values.contains_key("persistent") { "persistent" } else { "topic" };
+        values::topic(self.text(name)).map_err(Failure::Usage)
+    }
+}
+
+/// `now_ms`: since 1970, for options like "an hour ago".
+pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<Wanted, Failure> {
+    let mut words = arguments.iter().map(String::as_str);
+    let mut root = Root::default();
+    let group = loop {
+        let Some(word) = words.next() else { return Ok(Wanted::Help(help::text(None, None))) };
+        match word {
+            "-h" | "--help" | "help" => return Ok(Wanted::Help(help::text(None, None))),
+            "-v" | "--version" => return Ok(Wanted::Version),
+            _ if word.starts_with('-') => {
+                let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+                let Some((name, takes_value, _)) = ROOT_OPTIONS.iter().find(|option| option.0 == name) else {
+                    return Err(unknown("option", name, "", ROOT_OPTIONS.iter().map(|option| option.0)));
+                };
+                let value = match value {
+                    Some(value) => value,
+                    None if *takes_value => {
+                        words.next().ok_or_else(|| Failure::Usage(format!("`{name}` needs a value")))?
+                    }
+                    None => "true",
+                };
+                root.options.insert(name, value.to_owned());
+            }
+            _ => break word,
+        }
+    };
+    let mut all = groups();
+    let Some(at) = all.iter().position(|known| known.names.contains(&group)) else {
+        let verbs =
+            all.iter().filter(|known| known.verbs().iter().any(|verb| verb.names.iter().any(|name| name == group)));
+        if let Some(owner) = verbs.map(|known| known.names[0]).next() {
+            return Err(Failure::Usage(format!("`{group}` belongs to a group: did you mean `{owner} {group}`?")));
+        }
+        return Err(unknown("group", group, "", all.iter().flat_map(|known| known.names.iter().copied())));
+    };
+    let group = all.swap_remove(at);
+    let mut verbs = group.verbs();
+    let Some(word) = words.next() else { return Ok(Wanted::Help(help::text(Some(&group), None))) };
+    if matches!(word, "-h" | "--help" | "help") {
+        return Ok(Wanted::Help(help::text(Some(&group), None)));
+    }
+    let Some(at) = verbs.iter().position(|verb| verb.names.iter().any(|name| name == word)) else {
+        let names = verbs.iter().flat_map(|verb| verb.names.iter().map(String::as_str));
+        return Err(unknown("verb", word, &format!(" of {}", group.names[0]), names));
+    };
+    let verb = verbs.swap_remove(at);
+    let words: Vec<&str> = words.collect();
+    let is_own = |name: &str| verb.options.iter().any(|option| option.names.contains(&name));
+    if words.iter().take_while(|word| **word != "--").any(|word| matches!(*word, "-h" | "--help") && !is_own(word)) {
+        return Ok(Wanted::Help(help::text(Some(&group), Some(&verb))));
+    }
+    let order = Parsing { verb: &verb, now_ms, values: BTreeMap::new() }.run(&words)?;
+    Ok(Wanted::Run(root, Box::new(Order { verb, values: order })))
+}
+
+/// An option as it was written.
+struct Found<'a, 'w> {
+    option: &'a Opt,
+    /// `false`: by a name that says no.
+    is_on: bool,
+    /// What stands in the same word.
+    attached: Option<&'w str>,
+}
+
+struct Parsing<'a> {
+    verb: &'a Verb,
+    now_ms: i64,
+    values: BTreeMap<&'static str, Value>,
+}
+
+impl<'a> Parsing<'a> {
+    fn run(mut self, words: &[&str]) -> Result<BTreeMap<&'static str, Value>, Failure> {
+        let mut words = words.iter().copied();
+        let mut arguments = Vec::new();
+        while let Some(word) = words.next() {
+            if word == "--" {
+                arguments.extend(words.by_ref());
+                break;
+            }
+            let Some(found) = self.option(word) else {
+                if word.starts_with('-') && word.len() > 1 {
+                    let names =
+                        self.verb.options.iter().flat_map(|option| option.names.iter().chain(&option.off).copied());
+                    let verb = format!(" of {}", self.verb.names[0]);
+                    return Err(unknown("option", word.split('=').next().unwrap_or(word), &verb, names));
+                }
+                arguments.push(word);
+                continue;
+            };
+            let text = match found.attached {
+                Some(text) => text,
+                None if found.option.kind.takes_value() => {
+                    words.next().ok_or_else(|| Failure::Usage(format!("`{word}` needs a value")))?
+                }
+                None => "true",
+            };
+            self.set(&found, word, text)?;
+        }
+        self.arguments(&arguments)?;
+        self.defaults()?;
+        Ok(self.values)
+    }
+
+    /// `--name`, `--name=value`, and for names of one letter `-nvalue`.
+    fn option<'w>(&self, word: &'w str) -> Option<Found<'a, 'w>> {
+        let by_name = |name: &str, attached| {
+            self.verb.options.iter().find_map(|option| {
+                let is_on = option.names.contains(&name);
+                (is_on || option.off.contains(&name)).then_some(Found { option, is_on, attached })
+            })
+        };
+        let with_value = || word.split_once('=').and_then(|(name, value)| by_name(name, Some(value)));
+        let short = || {
+            let (name, value) = word.split_at_checked(2).filter(|_| !word.starts_with("--"))?;
+            by_name(name, Some(value)).filter(|found| found.option.kind.takes_value())
+        };
+        by_name(word, None).or_else(with_value).or_else(short)
+    }
+
+    fn set(&mut self, found: &Found<'_, '_>, word: &str, text: &str) -> Result<(), Failure> {
+        let Found { option, is_on, .. } = found;
+        let key = option.key();
+        let name = word.split('=').next().unwrap_or(word);
+        let value = option.kind.read(text, self.now_ms);
+        let value = value.map_err(|reason| Failure::Usage(format!("cannot take `{name} {text}`: {reason}")))?;
+        let value = match (option.kind, value) {
+            (Kind::Either, Value::Bool(yes)) => Value::Bool(yes == *is_on),
+            (_, value) => value,
+        };
+        match (self.values.get_mut(key), value) {
+            (None, value) => {
+                self.values.insert(key, value);
+            }
+            (Some(Value::Array(all)), Value::Array(more)) => all.extend(more),
+            (Some(Value::Object(all)), Value::Object(more)) if option.kind == Kind::Pairs => all.extend(more),
+            (Some(_), _) if option.kind == Kind::Either => {
+                return Err(Failure::Usage(format!("give either `{}` or `{}`", option.names[0], option.off[0])));
+            }
+            (Some(_), _) => return Err(Failure::Usage(format!("`{name}` stands there twice"))),
+        }
+        Ok(())
+    }
+
+    fn arguments(&mut self, given: &[&str]) -> Result<(), Failure> {
+        let wanted = &self.verb.arguments;
+        if let Some(missing) = wanted.get(given.len()) {
+            return Err(Failure::Usage(format!("{} needs a {}", self.verb.names[0], shown(missing))));
+        }
+        if let Some(extra) = given.get(wanted.len()) {
+            return Err(Failure::Usage(format!("{} does not take `{extra}`", self.verb.names[0])));
+        }
+        for (name, text) in wanted.iter().zip(given) {
+            let kind = match *name {
+                "topic" | "persistent" | "namespace" | "package" => Kind::parse(name),
+                _ => Kind::Text,
+            };
+            let value = kind.read(text, self.now_ms);
+            let value = value.map_err(|reason| Failure::Usage(format!("cannot take `{text}`: {reason}")))?;
+            self.values.insert(name, value);
+        }
+        Ok(())
+    }
+
+    fn defaults(&mut self) -> Result<(), Failure> {
+        for option in &self.verb.options {
+            let key = option.key();
+            if self.values.contains_key(key) {
+                continue;
+            }
+            let default = match (option.kind, option.default) {
+                (Kind::Flag, None) => Some("false"),
+                (_, default) => default,
+            };
+            match default {
+                Some(default) => {
+                    let value = option.kind.read(default, self.now_ms).map_err(Failure::Usage)?;
+                    self.values.insert(key, value);
+                }
+                None if option.is_required => {
+                    let other = option.off.first().map_or(String::new(), |off| format!(" or `{off}`"));
+                    return Err(Failure::Usage(format!("{} needs `{}`{other}", self.verb.names[0], option.names[0])));
+                }
+                None => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An argument's name for people.
+pub(crate) fn shown(argument: &str) -> &str {
+    match argument {
+        "persistent" | "topics" => "topic",
+        other => other,
+    }
+}
+
+/// Names the nearest of those that exist.
+fn unknown<'a>(what: &str, word: &str, whose: &str, known: impl Iterator<Item = &'a str>) -> Failure {
+    let near = known.map(|name| (strsim::normalized_damerau_levenshtein(word, name), name));
+    let nearest = near.filter(|(near, _)| *near > 0.5).max_by(|a, b| a.0.total_cmp(&b.0));
+    let hint = nearest.map_or(String::new(), |(_, name)| format!(": did you mean `{name}`?"));
+    Failure::Usage(format!("there is no {what} `{word}`{whose}{hint}"))
+}
+
+/// For shells that complete a command line.
+pub(crate) fn next_words(arguments: &[String]) -> Vec<String> {
+    let mut words = arguments.iter().map(String::as_str);
+    let group = loop {
+        match words.next() {
+            None => {
+                let groups = groups().into_iter().map(|group| group.names[0].to_owned());
+                return groups.chain(ROOT_OPTIONS.iter().map(|option| option.0.to_owned())).collect();
+            }
+            Some(word) if word.starts_with('-') => {
+                if ROOT_OPTIONS.iter().any(|(name, takes_value, _)| *name == word && *takes_value) {
+                    words.next();
+                }
+            }
+            Some(word) => break word,
+        }
+    };
+    let Some(group) = groups().into_iter().find(|known| known.names.contains(&group)) else { return Vec::new() };
+    let mut verbs = group.verbs();
+    let Some(verb) = words.next() else {
+        verbs.retain(|verb| !verb.is_hidden);
+        return verbs.into_iter().map(|mut verb| verb.names.swap_remove(0)).collect();
+    };
+    let verb = verbs.into_iter().find(|known| known.names.iter().any(|name| name == verb));
+    let options = verb.into_iter().flat_map(|verb| verb.options);
+    options
+        .flat_map(|option| [option.names, option.off].concat())
+        .filter(|name| name.starts_with("--"))
+        .map(str::to_owned)
+        .collect()
+}

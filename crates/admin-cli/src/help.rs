@@ -1,0 +1,83 @@
+//! What `--help` prints.
+
+use crate::command_line::{ROOT_OPTIONS, shown};
+use crate::table::{Group, Opt, Verb, groups};
+
+pub(crate) fn text(group: Option<&Group>, verb: Option<&Verb>) -> String {
+    match (group, verb) {
+        (Some(group), Some(verb)) => of_verb(group, verb),
+        (Some(group), None) => of_group(group),
+        (None, _) => of_all(),
+    }
+}
+
+fn of_all() -> String {
+    let groups: Vec<(String, &str)> = groups().iter().map(|group| (group.names[0].to_owned(), group.about)).collect();
+    let options: Vec<(String, &str)> = ROOT_OPTIONS
+        .iter()
+        .map(|(name, takes_value, about)| {
+            (if *takes_value { format!("{name} TEXT") } else { (*name).to_owned() }, *about)
+        })
+        .collect();
+    format!(
+        "Look after any Pulsar server, with the commands of the original's pulsar-admin\n\n\
+         Usage: hulse admin [OPTIONS] GROUP VERB …\n\nGroups:\n{}\nOptions:\n{}\n\
+         `hulse admin GROUP` lists the verbs of a group, `hulse admin GROUP VERB --help` the options of a verb.",
+        columns(&groups),
+        columns(&options)
+    )
+}
+
+fn of_group(group: &Group) -> String {
+    let verbs = group.verbs();
+    let verbs: Vec<(String, &str)> =
+        verbs.iter().filter(|verb| !verb.is_hidden).map(|verb| (verb.names[0].clone(), verb.about.as_str())).collect();
+    format!("{}\n\nUsage: hulse admin {} VERB …\n\nVerbs:\n{}", group.about, group.names[0], columns(&verbs).trim_end())
+}
+
+fn of_verb(group: &Group, verb: &Verb) -> String {
+    let arguments: String =
+        verb.arguments.iter().map(|argument| format!(" {}", shown(argument).to_uppercase())).collect();
+    let options: Vec<(String, &str)> = verb.options.iter().map(|option| (names(option), option.about)).collect();
+    let mut out = format!("{}\n\nUsage: hulse admin {} {}", verb.about, group.names[0], verb.names[0]);
+    out.push_str(if options.is_empty() { "" } else { " [OPTIONS]" });
+    out.push_str(&arguments);
+    if !options.is_empty() {
+        out.push_str(&format!("\n\nOptions:\n{}", columns(&options).trim_end()));
+    }
+    out
+}
+
+/// `-s, --subscription TEXT (required)`
+fn names(option: &Opt) -> String {
+    let mut out = option.names.join(", ");
+    if !option.off.is_empty() {
+        out.push_str(&format!(" | {}", option.off.join(", ")));
+    }
+    let value = option.kind.placeholder();
+    if !value.is_empty() {
+        out.push_str(&format!(" {value}"));
+    }
+    match option.default {
+        Some(default) if !default.is_empty() => out.push_str(&format!(" [{default}]")),
+        _ if option.is_required => out.push_str(" (required)"),
+        _ => {}
+    }
+    out
+}
+
+/// The second column begins where most of the first have ended; what is longer has a line of its own.
+fn columns(rows: &[(String, &str)]) -> String {
+    const MOST: usize = 44;
+    let widths = rows.iter().map(|(name, _)| name.chars().count()).filter(|width| *width <= MOST);
+    let width = widths.max().unwrap_or(0);
+    let mut out = String::new();
+    for (name, about) in rows {
+        if name.chars().count() > width {
+            out.push_str(&format!("  {name}\n  {:width$}  {about}\n", ""));
+        } else {
+            out.push_str(&format!("  {name:width$}  {about}\n"));
+        }
+    }
+    out
+}

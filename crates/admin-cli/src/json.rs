@@ -1,0 +1,119 @@
+//! JSON as text, with its fields in the order in which they came.
+
+use serde_json::Value;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Style {
+    /// `"a" : 1`, lists in one line: what most verbs of the original print.
+    Wide,
+    /// `"a": 1`, every item on a line, so many spaces deep: what its others print.
+    Tall(usize),
+    /// Without any space.
+    Dense,
+}
+
+/// The same JSON in another style; `None`: it is none.
+pub(crate) fn restyle(text: &str, style: Style) -> Option<String> {
+    serde_json::from_str::<Value>(text).ok()?;
+    let dense = without_spaces(text);
+    if style == Style::Dense {
+        return Some(dense);
+    }
+    let mut out = String::with_capacity(dense.len() * 2);
+    // What is open, and whether its items have lines of their own.
+    let mut open: Vec<bool> = Vec::new();
+    let line = |out: &mut String, open: &[bool]| {
+        let width = if let Style::Tall(width) = style { width } else { 2 };
+        out.push('\n');
+        out.extend(std::iter::repeat_n(' ', width * open.iter().filter(|has_lines| **has_lines).count()));
+    };
+    let mut letters = dense.chars().peekable();
+    let mut is_text = false;
+    while let Some(letter) = letters.next() {
+        if is_text {
+            out.push(letter);
+            match letter {
+                '\\' => out.extend(letters.next()),
+                '"' => is_text = false,
+                _ => {}
+            }
+            continue;
+        }
+        match letter {
+            '{' | '[' => {
+                out.push(letter);
+                if let Some(end) = letters.next_if(|next| "}]".contains(*next)) {
+                    out.push_str(if style == Style::Wide { " " } else { "" });
+                    out.push(end);
+                    continue;
+                }
+                open.push(letter == '{' || style != Style::Wide);
+                if open.last() == Some(&true) {
+                    line(&mut out, &open);
+                } else {
+                    out.push(' ');
+                }
+            }
+            '}' | ']' => {
+                if open.pop() == Some(true) {
+                    line(&mut out, &open);
+                } else {
+                    out.push(' ');
+                }
+                out.push(letter);
+            }
+            ',' => {
+                out.push(',');
+                if open.last() == Some(&true) {
+                    line(&mut out, &open);
+                } else {
+                    out.push(' ');
+                }
+            }
+            ':' => out.push_str(if style == Style::Wide { " : " } else { ": " }),
+            _ => {
+                is_text = letter == '"';
+                out.push(letter);
+            }
+        }
+    }
+    Some(out)
+}
+
+fn without_spaces(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    let mut is_text = false;
+    let mut letters = text.chars();
+    while let Some(letter) = letters.next() {
+        if is_text || !letter.is_ascii_whitespace() {
+            out.push(letter);
+        }
+        match letter {
+            '\\' => out.extend(letters.next()),
+            '"' => is_text = !is_text,
+            _ => {}
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Style, restyle};
+
+    #[test]
+    fn styles() {
+        let text = r#"{ "b" : 1.0 ,"a":[1, "x, \" {"],"c":{},"d":[{"e":[]}]}"#;
+        let check = |style, expected: &str| assert_eq!(restyle(text, style).unwrap(), expected);
+        check(Style::Dense, r#"{"b":1.0,"a":[1,"x, \" {"],"c":{},"d":[{"e":[]}]}"#);
+        check(
+            Style::Wide,
+            "{\n  \"b\" : 1.0,\n  \"a\" : [ 1, \"x, \\\" {\" ],\n  \"c\" : { },\n  \"d\" : [ {\n    \"e\" : [ ]\n  } ]\n}",
+        );
+        check(
+            Style::Tall(1),
+            "{\n \"b\": 1.0,\n \"a\": [\n  1,\n  \"x, \\\" {\"\n ],\n \"c\": {},\n \"d\": [\n  {\n   \"e\": []\n  }\n ]\n}",
+        );
+        assert_eq!(restyle("{", Style::Wide), None);
+    }
+}

@@ -1,0 +1,252 @@
+//! What of an answer is printed, and how.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::command_line::Order;
+use crate::failure::Failure;
+use crate::json::{Style, restyle};
+use crate::message;
+use crate::server::Reply;
+use crate::table::Output;
+
+/// `--output`
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum Format {
+    /// As the original prints it.
+    #[default]
+    Text,
+    Json,
+    Table,
+}
+
+/// Adds lines for an answer.
+pub(crate) fn answer(
+    out: &mut String,
+    order: &Order,
+    is_get: bool,
+    reply: &Reply,
+    format: Format,
+) -> Result<(), Failure> {
+    let output = match order.verb.output {
+        Output::Json if !is_get => Output::Nothing,
+        output => output,
+    };
+    if let Output::Say(text) = output {
+        line(out, &said(text, order));
+        return Ok(());
+    }
+    if output == Output::Nothing {
+        return Ok(());
+    }
+    if output == Output::Message {
+        return message::print(out, reply, format == Format::Json);
+    }
+    let text = reply.text();
+    // Nothing is set.
+    let text = if text.is_empty() { "null" } else { &text };
+    match format {
+        Format::Json | Format::Table => {
+            out.push_str(&formatted(text, format));
+            return Ok(());
+        }
+        Format::Text => {}
+    }
+    let unreadable = |error: serde_json::Error| Failure::Answer(error.to_string());
+    let is_indented = order.is("indent");
+    match output {
+        Output::Lines if text != "null" => {
+            for item in serde_json::from_str::<Vec<&RawValue>>(text).map_err(unreadable)? {
+                line(out, &one(item));
+            }
+        }
+        Output::Map if text != "null" => {
+            for (key, value) in serde_json::from_str::<BTreeMap<String, Value>>(text).map_err(unreadable)? {
+                line(out, &format!("{key}    {}", java(&value)));
+            }
+        }
+        Output::Each => {
+            for item in serde_json::from_str::<Vec<&RawValue>>(text).map_err(unreadable)? {
+                let style = if is_indented { Style::Tall(4) } else { Style::Dense };
+                line(out, &json(item.get(), style));
+                if is_indented {
+                    out.push('\n');
+                }
+            }
+        }
+        Output::Text => line(out, &unquoted(text)),
+        Output::Upper => line(out, &unquoted(text).to_uppercase()),
+        Output::Gson => line(out, &json(text, Style::Tall(2))),
+        Output::Compact if is_indented => line(out, &json(text, Style::Tall(4))),
+        Output::Compact => line(out, &json(text, Style::Dense)),
+        _ => line(out, &json(text, Style::Wide)),
+    }
+    Ok(())
+}
+
+/// JSON for those who did not ask for text.
+pub(crate) fn formatted(text: &str, format: Format) -> String {
+    match format {
+        Format::Table => table(text),
+        Format::Text | Format::Json => json(text, Style::Wide) + "\n",
+    }
+}
+
+pub(crate) fn line(out: &mut String, text: &str) {
+    out.push_str(text);
+    out.push('\n');
+}
+
+/// Some servers answer with bare text where others have JSON.
+fn json(text: &str, style: Style) -> String {
+    restyle(text, style).unwrap_or_else(|| text.to_owned())
+}
+
+fn one(item: &RawValue) -> String {
+    serde_json::from_str(item.get()).unwrap_or_else(|_| json(item.get(), Style::Wide))
+}
+
+fn unquoted(text: &str) -> String {
+    serde_json::from_str(text).unwrap_or_else(|_| text.to_owned())
+}
+
+/// Fills in `{x}`.
+fn said(text: &str, order: &Order) -> String {
+    let mut text = text.replace("{package-name}", order.text("package"));
+    for (name, value) in &order.values {
+        if let Some(value) = value.as_str() {
+            text = text.replace(&format!("{{{name}}}"), value);
+        }
+    }
+    text
+}
+
+/// Classes of the original whose text scripts may look for: name, and its fields in order, by the names they have in JSON.
+const CLASSES: [(&str, &[(&str, &str)]); 4] = [
+    (
+        "BacklogQuotaImpl",
+        &[("limit", "limit"), ("limitSize", "limitSize"), ("limitTime", "limitTime"), ("policy", "policy")],
+    ),
+    ("FailureDomainImpl", &[("brokers", "brokers")]),
+    (
+        "NamespaceIsolationDataImpl",
+        &[
+            ("namespaces", "namespaces"),
+            ("primary", "primary"),
+            ("secondary", "secondary"),
+            ("autoFailoverPolicy", "auto_failover_policy"),
+            ("unloadScope", "unload_scope"),
+        ],
+    ),
+    ("AutoFailoverPolicyDataImpl", &[("policyType", "policy_type"), ("parameters", "parameters")]),
+];
+
+/// A value as Java writes it: `[a, b]`, `{a=1}`, `Class(a=1)`.
+fn java(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Array(items) => format!("[{}]", items.iter().map(java).collect::<Vec<_>>().join(", ")),
+        Value::Object(fields) => {
+            // Optional fields come at the end, if at all.
+            let class = CLASSES.iter().find(|(_, known)| {
+                fields.contains_key(known[known.len().min(2) - 1].1)
+                    && fields.keys().all(|key| known.iter().any(|(_, json)| json == key))
+            });
+            let shown = |name: &str, value: Option<&Value>| format!("{name}={}", value.map_or("null".to_owned(), java));
+            match class {
+                Some((class, known)) => {
+                    let fields: Vec<String> = known.iter().map(|(name, json)| shown(name, fields.get(*json))).collect();
+                    format!("{class}({})", fields.join(", "))
+                }
+                None => {
+                    let fields: Vec<String> = fields.iter().map(|(name, value)| shown(name, Some(value))).collect();
+                    format!("{{{}}}", fields.join(", "))
+                }
+            }
+        }
+        other => other.to_string(),
+    }
+}
+
+/// Columns for people: a list of objects has a line for each, an object a line for each field.
+fn table(text: &str) -> String {
+    let cell = |value: &Value| match value {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    };
+    let rows: Vec<Vec<String>> = match serde_json::from_str::<Value>(text) {
+        Ok(Value::Array(items)) if items.iter().all(Value::is_object) && !items.is_empty() => {
+            let mut columns: Vec<&String> =
+                items.iter().filter_map(Value::as_object).flat_map(|item| item.keys()).collect();
+            columns.sort_unstable();
+            columns.dedup();
+            let head = columns.iter().map(|column| column.to_uppercase()).collect();
+            let row =
+                |item: &Value| columns.iter().map(|column| item.get(*column).map_or(String::new(), cell)).collect();
+            std::iter::once(head).chain(items.iter().map(row)).collect()
+        }
+        Ok(Value::Array(items)) => items.iter().map(|item| vec![cell(item)]).collect(),
+        Ok(Value::Object(fields)) => {
+            flat("", &fields).into_iter().map(|(key, value)| vec![key, cell(&value)]).collect()
+        }
+        Ok(other) => vec![vec![cell(&other)]],
+        Err(_) => vec![vec![text.to_owned()]],
+    };
+    let width = |column: usize| {
+        rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
+    };
+    let widths: Vec<usize> = (0..rows.iter().map(Vec::len).max().unwrap_or(0)).map(width).collect();
+    let mut out = String::new();
+    for row in &rows {
+        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        line(&mut out, cells.join("  ").trim_end());
+    }
+    out
+}
+
+/// Fields of fields as `a.b`.
+fn flat(prefix: &str, fields: &serde_json::Map<String, Value>) -> Vec<(String, Value)> {
+    let mut out = Vec::new();
+    for (key, value) in fields {
+        let key = format!("{prefix}{key}");
+        match value {
+            Value::Object(inner) if !inner.is_empty() => out.extend(flat(&format!("{key}."), inner)),
+            _ => out.push((key, value.clone())),
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{java, table};
+
+    #[test]
+    fn values_as_java_writes_them() {
+        let check = |value, expected| assert_eq!(java(&value), expected);
+        check(json!(["produce", "consume"]), "[produce, consume]");
+        check(json!({"a": 1, "b": "x"}), "{a=1, b=x}");
+        let quota = json!({"limitSize": 10, "limit": 10, "limitTime": -1, "policy": "producer_exception"});
+        check(quota, "BacklogQuotaImpl(limit=10, limitSize=10, limitTime=-1, policy=producer_exception)");
+        check(json!({"brokers": ["a"]}), "FailureDomainImpl(brokers=[a])");
+        let policy = json!({"policy_type": "min_available", "parameters": {"min_limit": "1"}});
+        let data = json!({"namespaces": ["a"], "primary": ["b"], "secondary": [], "auto_failover_policy": policy});
+        check(
+            data,
+            "NamespaceIsolationDataImpl(namespaces=[a], primary=[b], secondary=[], \
+             autoFailoverPolicy=AutoFailoverPolicyDataImpl(policyType=min_available, parameters={min_limit=1}), unloadScope=null)",
+        );
+    }
+
+    #[test]
+    fn tables() {
+        assert_eq!(table(r#"[{"a":1,"b":"long"},{"b":"x"}]"#), "A  B\n1  long\n   x\n");
+        assert_eq!(table(r#"{"a":{"b":1},"long":[]}"#), "a.b   1\nlong  []\n");
+        assert_eq!(table(r#"["a","b"]"#), "a\nb\n");
+        assert_eq!(table("null"), "null\n");
+    }
+}

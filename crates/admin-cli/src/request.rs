@@ -1,0 +1,182 @@
+//! From a verb with values to the request that is sent.
+
+use bytes::Bytes;
+use pulsar_proto::NamespaceName;
+use pulsar_proto::topic_name::encode_form;
+use serde_json::Value;
+
+use crate::command_line::Order;
+use crate::failure::Failure;
+use crate::table::{Act, Guard, Template};
+use crate::values;
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Request {
+    pub(crate) method: &'static str,
+    /// With the query.
+    pub(crate) path: String,
+    pub(crate) body: Option<Bytes>,
+    pub(crate) content_type: &'static str,
+}
+
+impl Request {
+    pub(crate) fn new(method: &'static str, path: String, body: Option<Value>) -> Request {
+        Request { method, path, body: body.map(|body| body.to_string().into()), content_type: "application/json" }
+    }
+
+    pub(crate) fn get(path: String) -> Request {
+        Request::new("GET", path, None)
+    }
+}
+
+impl Order {
+    /// What is to be done with these values.
+    pub(crate) fn act(&self) -> Result<&Act, Failure> {
+        let holds = |guard: &Guard| match guard {
+            Guard::Given(name) => self.values.get(name).is_some_and(|value| *value != Value::Bool(false)),
+            Guard::Missing(name) => !self.values.contains_key(name),
+            Guard::Is(name, value) => self.values.get(name).map(plain).as_deref() == Some(*value),
+        };
+        let step = self.verb.steps.iter().find(|step| step.guards.iter().all(holds));
+        step.map(|step| &step.act).ok_or_else(|| Failure::Usage("these options do not go together".to_owned()))
+    }
+
+    pub(crate) fn request(&self, template: &Template) -> Result<Request, Failure> {
+        let path = self.path(&template.path);
+        if let Some(place) = template.body.and_then(|body| body.strip_prefix("text $")) {
+            return Ok(Request {
+                body: Some(self.text(place).to_owned().into()),
+                ..Request::new(template.method, path, None)
+            });
+        }
+        let body = template.body.map(|body| self.body(body)).transpose()?;
+        Ok(Request::new(template.method, path, body.flatten()))
+    }
+
+    /// Fills in `{x}`. A part of the query whose value is missing is left out.
+    pub(crate) fn path(&self, template: &str) -> String {
+        let (path, query) = template.split_once('?').unwrap_or((template, ""));
+        let is_whole = ["/admin/", "/lookup/", "/proxy-stats/"].iter().any(|root| path.starts_with(root));
+        // Names of the old kind, with a cluster in them, have paths of their own.
+        let version = if self.has_old_name() { "/admin" } else { "/admin/v2" };
+        let mut out = if is_whole { "" } else { version }.to_owned();
+        out.push_str(&self.filled(path).unwrap_or_default());
+        let parts = query.split('&').flat_map(|part| self.query(part)).filter(|part| !part.is_empty());
+        for (at, part) in parts.enumerate() {
+            out.push(if at == 0 { '?' } else { '&' });
+            out.push_str(&part);
+        }
+        out
+    }
+
+    fn has_old_name(&self) -> bool {
+        let namespace = || NamespaceName::parse(self.text("namespace")).ok()?.cluster().map(|_| ());
+        let topic = || self.topic().ok()?.cluster().map(|_| ());
+        namespace().or_else(topic).is_some()
+    }
+
+    /// A list is as many parts as it has items.
+    fn query(&self, template: &str) -> Vec<String> {
+        let place = template.split_once("={").and_then(|(name, place)| Some((name, place.strip_suffix('}')?)));
+        match place.and_then(|(name, place)| Some((name, self.values.get(place)?.as_array()?))) {
+            Some((name, items)) => {
+                items.iter().map(|item| format!("{name}={}", https::escaped(&plain(item)))).collect()
+            }
+            None => self.filled(template).into_iter().collect(),
+        }
+    }
+
+    fn filled(&self, template: &str) -> Option<String> {
+        let mut out = String::new();
+        let mut rest = template;
+        while let Some((before, after)) = rest.split_once('{') {
+            let (name, after) = after.split_once('}')?;
+            out.push_str(before);
+            out.push_str(&self.part(name)?);
+            rest = after;
+        }
+        out.push_str(rest);
+        Some(out)
+    }
+
+    /// A value as a part of a path.
+    fn part(&self, name: &str) -> Option<String> {
+        match name {
+            "topic" | "persistent" => Some(values::topic(self.values.get(name)?.as_str()?).ok()?.rest_path()),
+            // Where the path says itself that it is about topics.
+            "schema-topic" => {
+                let path = self
+                    .topic()
+                    .or_else(|_| values::topic(self.text("topic")).map_err(Failure::Usage))
+                    .ok()?
+                    .rest_path();
+                path.split_once('/').map(|(_, path)| path.to_owned())
+            }
+            // Its parts are those of the path.
+            "namespace" | "tenant/cluster" => self.values.get(name)?.as_str().map(str::to_owned),
+            "package" if self.text(name).contains('@') => values::package(self.text(name)),
+            "package" => values::package(&format!("{}@latest", self.text(name))),
+            "package-versions" => values::package(self.text("package").split('@').next()?),
+            "function" => match self.text("fqfn") {
+                "" => Some(format!("{}/{}/{}", self.text("tenant"), self.text("namespace"), self.text("name"))),
+                whole => Some(whole.to_owned()),
+            },
+            // Servers undo this once more than they undo escapes.
+            "subscription" | "sub" if self.values.contains_key("namespace") => Some(encode_form(self.text(name))),
+            "subscription" => Some(https::escaped(&encode_form(self.text(name)))),
+            _ => Some(https::escaped(&plain(self.values.get(name)?))),
+        }
+    }
+
+    /// Fills in `$x` and `$x.y`. What is missing is left out of objects; `None`: the whole is missing.
+    pub(crate) fn body(&self, template: &str) -> Result<Option<Value>, Failure> {
+        let shared =
+            template.strip_prefix('$').and_then(|name| self.verb.bodies.iter().find(|(body, _)| *body == name));
+        let template = shared.map_or(template, |(_, body)| body);
+        let quoted = quote_places(template);
+        let tree: Value =
+            serde_json::from_str(&quoted).map_err(|error| Failure::Usage(format!("{template}: {error}")))?;
+        Ok(self.fill(tree))
+    }
+
+    fn fill(&self, tree: Value) -> Option<Value> {
+        match tree {
+            Value::String(text) => match text.strip_prefix('$') {
+                Some("position.partitionIndex") => {
+                    let partition = self.topic().ok()?.partition_index();
+                    Some(partition.map_or(Value::from(-1), Value::from))
+                }
+                Some(place) => match place.split_once('.') {
+                    Some((name, field)) => self.values.get(name)?.get(field).cloned(),
+                    None => self.values.get(place).cloned(),
+                },
+                None => Some(Value::String(text)),
+            },
+            Value::Object(fields) => {
+                Some(fields.into_iter().filter_map(|(key, value)| Some((key, self.fill(value)?))).collect())
+            }
+            other => Some(other),
+        }
+    }
+}
+
+/// A text without quotation marks, a list with commas.
+fn plain(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Array(items) => items.iter().map(plain).collect::<Vec<_>>().join(","),
+        other => other.to_string(),
+    }
+}
+
+/// Makes JSON of a template: `$x` becomes `"$x"`.
+fn quote_places(template: &str) -> String {
+    let mut out = String::new();
+    let mut rest = template;
+    while let Some((before, after)) = rest.split_once('$') {
+        let end = after.find(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c)).unwrap_or(after.len());
+        out.push_str(&format!("{before}\"${}\"", &after[..end]));
+        rest = &after[end..];
+    }
+    out + rest
+}

@@ -1,0 +1,535 @@
+//! Verbs that ask more than once, or make something of the answer.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use crate::command_line::Order;
+use crate::failure::Failure;
+use crate::message;
+use crate::print::{self, Format, line};
+use crate::request::Request;
+use crate::server::{Server, is_missing};
+use crate::values;
+
+/// Everything around a verb's work.
+pub(crate) struct Work<'a, S> {
+    pub(crate) order: &'a Order,
+    pub(crate) server: &'a mut S,
+    pub(crate) out: &'a mut String,
+    pub(crate) format: Format,
+}
+
+/// Does what the table calls so.
+pub(crate) async fn run<S: Server>(name: &str, work: &mut Work<'_, S>) -> Result<(), Failure> {
+    match name {
+        "lookup" => work.lookup().await,
+        "partitioned-lookup" => work.partitioned_lookup().await,
+        "delete-topics" => work.delete_topics().await,
+        "create-partitioned-topic" => work.create_partitioned_topic().await,
+        "peek" => work.peek().await,
+        "terminate" => work.terminate().await,
+        "partitioned-terminate" => work.partitioned_terminate().await,
+        "compaction-status" => work.status("compaction", "Compaction", "compacting").await,
+        "offload-status" => work.status("offload", "Offload", "offloading").await,
+        "offload" => work.offload().await,
+        "create-shadow-topic" => work.create_shadow_topic().await,
+        "shadow-source" => work.shadow_source().await,
+        "create-namespace" => work.create_namespace().await,
+        "offload-threshold" => work.offload_threshold().await,
+        "offload-deletion-lag" => work.offload_deletion_lag().await,
+        "offload-policies" => work.offload_policies().await,
+        "create-tenant" => work.create_tenant().await,
+        "update-tenant" => work.update_tenant().await,
+        "list-clusters" => work.list_clusters().await,
+        "delete-cluster" => work.delete_cluster().await,
+        "update-peer-clusters" => work.update_peer_clusters().await,
+        "upload-package" => work.upload_package().await,
+        "download-package" => work.download_package().await,
+        "get-schema" => work.get_schema().await,
+        "list-coordinators" => work.list_coordinators().await,
+        _ => Err(Failure::Usage(format!("the table names `{name}`, which nobody does"))),
+    }
+}
+
+impl<S: Server> Work<'_, S> {
+    async fn get(&mut self, path: &str) -> Result<Value, Failure> {
+        self.server.ask(Request::get(self.order.path(path))).await?.json()
+    }
+
+    async fn strings(&mut self, path: &str) -> Result<Vec<String>, Failure> {
+        self.server.ask(Request::get(self.order.path(path))).await?.strings()
+    }
+
+    async fn send(&mut self, method: &'static str, path: String, body: Option<Value>) -> Result<Value, Failure> {
+        self.server.ask(Request::new(method, path, body)).await?.json()
+    }
+
+    fn say(&mut self, text: &str) {
+        line(self.out, text);
+    }
+
+    /// Something made of answers, in the format that is wanted; `text`: as the original prints it.
+    fn show(&mut self, value: &Value, text: impl FnOnce(&mut String)) {
+        match self.format {
+            Format::Text => text(self.out),
+            format => self.out.push_str(&print::formatted(&value.to_string(), format)),
+        }
+    }
+
+    async fn upload_package(&mut self) -> Result<(), Failure> {
+        const FORM: &str = "multipart/form-data; boundary=hulse-7f3c9a51e8b24d06a1c5";
+        let (_, boundary) = FORM.split_once('=').expect("it stands above");
+        let file = self.order.text("path");
+        let content = fs::read(file).map_err(|error| Failure::Usage(format!("cannot read {file}: {error}")))?;
+        let between = format!("--{boundary}");
+        if content.windows(between.len()).any(|here| here == between.as_bytes()) {
+            return Err(Failure::Usage(format!("{file} holds `{between}`, which would end its upload: compress it")));
+        }
+        let metadata = r#"{"description":$description,"contact":$contact,"properties":$properties}"#;
+        let metadata = self.order.body(metadata)?.unwrap_or_default();
+        let head = |name, kind| {
+            format!("{between}\r\nContent-Disposition: form-data; name=\"{name}\"\r\nContent-Type: {kind}\r\n\r\n")
+        };
+        let before = format!(
+            "{}{metadata}\r\n{}",
+            head("metadata", "application/json"),
+            head("file", "application/octet-stream")
+        );
+        let body = [before.as_bytes(), &content, format!("\r\n{between}--\r\n").as_bytes()].concat();
+        let path = self.order.path("/admin/v3/packages/{package}");
+        self.server.ask(Request { method: "POST", path, body: Some(body.into()), content_type: FORM }).await?;
+        self.say(&format!("The package '{}' uploaded from path '{file}' successfully", self.order.text("package")));
+        Ok(())
+    }
+
+    async fn download_package(&mut self) -> Result<(), Failure> {
+        let file = self.order.text("path");
+        let content = self.server.ask(Request::get(self.order.path("/admin/v3/packages/{package}"))).await?.body;
+        let written =
+            Path::new(file).parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(file, content));
+        written.map_err(|error| Failure::Failed(format!("cannot write {file}: {error}")))?;
+        self.say(&format!("The package '{}' downloaded to path '{file}' successfully", self.order.text("package")));
+        Ok(())
+    }
+
+    async fn lookup(&mut self) -> Result<(), Failure> {
+        let broker = self.get("/lookup/v2/topic/{topic}").await?;
+        self.say(broker_of(&broker));
+        Ok(())
+    }
+
+    async fn partitioned_lookup(&mut self) -> Result<(), Failure> {
+        let topic = self.order.topic()?;
+        let metadata = self.get("/{topic}/partitions").await?;
+        let partitions = metadata["partitions"].as_u64().and_then(|count| u32::try_from(count).ok()).unwrap_or(0);
+        if partitions == 0 {
+            return Err(Failure::Failed(format!("topic {topic} is not partitioned")));
+        }
+        let mut brokers = Vec::new();
+        for partition in (0..partitions).map(|index| topic.partition(index)) {
+            let broker = self.send("GET", format!("/lookup/v2/topic/{}", partition.rest_path()), None).await?;
+            brokers.push((partition.to_string(), broker_of(&broker).to_owned()));
+        }
+        if !self.order.is("sort-by-broker") {
+            let value = brokers.iter().map(|(topic, broker)| (topic.clone(), broker.clone().into()));
+            let value = Value::Object(value.collect());
+            self.show(&value, |out| {
+                brokers.iter().for_each(|(topic, broker)| line(out, &format!("{topic}    {broker}")))
+            });
+            return Ok(());
+        }
+        let mut by_broker: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (topic, broker) in brokers {
+            by_broker.entry(broker).or_default().push(topic);
+        }
+        let value = json!(by_broker);
+        self.show(&value, |out| {
+            by_broker.iter().for_each(|(broker, topics)| line(out, &format!("{broker}    [{}]", topics.join(", "))));
+        });
+        Ok(())
+    }
+
+    /// One topic, those of a file, or those whose names match. What fails does not keep the others.
+    async fn delete_topics(&mut self) -> Result<(), Failure> {
+        let given = self.order.text("topics").to_owned();
+        let topics = match (self.order.is("from-file"), self.order.is("regex")) {
+            (true, true) => return Err(Failure::Usage("give either --from-file or -r".to_owned())),
+            (true, false) => {
+                let text = fs::read_to_string(&given)
+                    .map_err(|error| Failure::Usage(format!("cannot read {given}: {error}")))?;
+                text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
+            }
+            (false, true) => self.matching(&given).await?,
+            (false, false) => vec![given],
+        };
+        let mut failed = 0;
+        for name in &topics {
+            let done = match values::topic(name) {
+                Ok(topic) => {
+                    let path = format!("/admin/v2/{}?force={}", topic.rest_path(), self.order.is("force"));
+                    self.send("DELETE", path, None).await.map(|_| ())
+                }
+                Err(reason) => Err(Failure::Usage(reason)),
+            };
+            if let Err(failure) = done {
+                failed += 1;
+                if topics.len() == 1 {
+                    return Err(failure);
+                }
+                self.say(&format!("Failed to delete topic: {name}. Exception: {failure}"));
+            }
+        }
+        if failed > 0 {
+            return Err(Failure::Failed(format!("{failed} of {} topics are not deleted", topics.len())));
+        }
+        Ok(())
+    }
+
+    /// The topics of the pattern's namespace that match it whole.
+    async fn matching(&mut self, pattern: &str) -> Result<Vec<String>, Failure> {
+        let topic = values::topic(pattern).map_err(Failure::Usage)?;
+        let wrong = |error| Failure::Usage(format!("cannot read the pattern: {error}"));
+        let regex = regex::Regex::new(&format!("^(?:{topic})$")).map_err(wrong)?;
+        let mut found = Vec::new();
+        for domain in ["persistent", "non-persistent"] {
+            let path = format!("/admin/v2/{domain}/{}?includeSystemTopic=false", topic.namespace());
+            found.extend(self.server.ask(Request::get(path)).await?.strings()?);
+        }
+        Ok(found.into_iter().filter(|name| regex.is_match(name)).collect())
+    }
+
+    async fn create_partitioned_topic(&mut self) -> Result<(), Failure> {
+        let partitions = self.order.values.get("partitions").cloned();
+        let properties =
+            self.order.values.get("metadata").filter(|map| map.as_object().is_some_and(|map| !map.is_empty()));
+        let mut request =
+            Request::new("PUT", self.order.path("/{topic}/partitions?createLocalTopicOnly=false"), partitions.clone());
+        if let Some(properties) = properties {
+            request.body =
+                Some(json!({"partitions": partitions, "deleted": false, "properties": properties}).to_string().into());
+            request.content_type = "application/vnd.partitioned-topic-metadata+json";
+        }
+        self.server.ask(request).await.map(|_| ())
+    }
+
+    async fn peek(&mut self) -> Result<(), Failure> {
+        let wanted = self.order.values.get("count").and_then(Value::as_u64).unwrap_or(1);
+        let with_markers = self.order.is("show-server-marker");
+        let is_committed = self.order.text("transaction-isolation-level") == "READ_COMMITTED";
+        let mut shown = 0;
+        for position in 1.. {
+            if shown >= wanted {
+                break;
+            }
+            let path = self.order.path(&format!("/{{persistent}}/subscription/{{subscription}}/position/{position}"));
+            let reply = match self.server.ask(Request::get(path)).await {
+                Err(failure) if shown > 0 && is_missing(&failure) => break,
+                reply => reply?,
+            };
+            let is_true = |name| reply.headers.get(name).is_some_and(|value| value == "true");
+            if is_committed && (is_true("x-pulsar-txn-aborted") || is_true("x-pulsar-txn-uncommitted")) {
+                continue;
+            }
+            for message in message::read(&reply)? {
+                if shown >= wanted || (message.is_marker() && !with_markers) {
+                    continue;
+                }
+                if shown > 0 && self.format != Format::Json {
+                    self.say(&format!("{}\n", "-".repeat(73)));
+                }
+                message.print(self.out, with_markers, self.format == Format::Json);
+                shown += 1;
+            }
+        }
+        Ok(())
+    }
+
+    async fn terminate(&mut self) -> Result<(), Failure> {
+        let id = self.send("POST", self.order.path("/{persistent}/terminate"), None).await?;
+        self.say(&format!("Topic successfully terminated at {}", id_text(&id)));
+        Ok(())
+    }
+
+    async fn partitioned_terminate(&mut self) -> Result<(), Failure> {
+        let topic = self.order.topic()?;
+        let ids = self.send("POST", self.order.path("/{persistent}/terminate/partitions"), None).await?;
+        for (partition, id) in ids.as_object().into_iter().flatten() {
+            self.say(&format!("Topic {topic}-partition-{partition} successfully terminated at {}", id_text(id)));
+        }
+        Ok(())
+    }
+
+    /// Of something that the server does on its own.
+    async fn status(&mut self, segment: &str, what: &str, doing: &str) -> Result<(), Failure> {
+        let path = format!("/{{persistent}}/{segment}");
+        let mut status = self.get(&path).await?;
+        while self.order.is("wait-complete") && status["status"] == "RUNNING" {
+            self.server.pause().await;
+            status = self.get(&path).await?;
+        }
+        let text = match status["status"].as_str().unwrap_or_default() {
+            "NOT_RUN" => format!("{what} has not been run for {} since broker startup", self.order.topic()?),
+            "RUNNING" => format!("{what} is currently running"),
+            "SUCCESS" => format!("{what} was a success"),
+            _ => {
+                self.say(&format!("Error in {segment}"));
+                let reason = status["lastError"].as_str().unwrap_or_default();
+                return Err(Failure::Failed(format!("Error {doing}: {reason}")));
+            }
+        };
+        self.say(&text);
+        Ok(())
+    }
+
+    /// The newest ledgers that fit into the size stay; everything before them moves.
+    async fn offload(&mut self) -> Result<(), Failure> {
+        let limit = self.order.values.get("size-threshold").and_then(Value::as_i64).unwrap_or(0);
+        let stats = self.get("/{persistent}/internalStats?metadata=false").await?;
+        let ledgers = stats["ledgers"].as_array().cloned().unwrap_or_default();
+        let Some((_, closed)) = ledgers.split_last() else {
+            return Err(Failure::Failed("Topic doesn't have any data".to_owned()));
+        };
+        let mut kept = stats["currentLedgerSize"].as_i64().unwrap_or(0);
+        let mut first_kept = ledgers.len() - 1;
+        for (at, ledger) in closed.iter().enumerate().rev() {
+            kept += ledger["size"].as_i64().unwrap_or(0);
+            if kept > limit {
+                break;
+            }
+            first_kept = at;
+        }
+        let topic = self.order.topic()?;
+        if first_kept == 0 {
+            self.say("Nothing to offload");
+            return Ok(());
+        }
+        let id = json!({"ledgerId": ledgers[first_kept]["ledgerId"], "entryId": 0, "partitionIndex": -1});
+        self.send("PUT", self.order.path("/{persistent}/offload"), Some(id)).await?;
+        self.say(&format!("Offload triggered for {topic} which keep {limit} bytes on bookkeeper"));
+        Ok(())
+    }
+
+    async fn create_shadow_topic(&mut self) -> Result<(), Failure> {
+        let source = values::topic(self.order.text("source")).map_err(Failure::Usage)?;
+        let metadata = self.send("GET", format!("/admin/v2/{}/partitions", source.rest_path()), None).await?;
+        let mut properties = json!({"PULSAR.SHADOW_SOURCE": source.as_str()});
+        if let (Some(all), Some(Value::Object(more))) =
+            (properties.as_object_mut(), self.order.values.get("properties"))
+        {
+            all.extend(more.clone());
+        }
+        let partitions = metadata["partitions"].as_u64().unwrap_or(0);
+        if partitions == 0 {
+            return self.send("PUT", self.order.path("/{topic}"), Some(properties)).await.map(|_| ());
+        }
+        let body = json!({"partitions": partitions, "deleted": false, "properties": properties});
+        let mut request =
+            Request::new("PUT", self.order.path("/{topic}/partitions?createLocalTopicOnly=false"), Some(body));
+        request.content_type = "application/vnd.partitioned-topic-metadata+json";
+        self.server.ask(request).await.map(|_| ())
+    }
+
+    async fn shadow_source(&mut self) -> Result<(), Failure> {
+        let properties = self.get("/{persistent}/properties").await?;
+        self.say(properties["PULSAR.SHADOW_SOURCE"].as_str().unwrap_or("null"));
+        Ok(())
+    }
+
+    async fn create_namespace(&mut self) -> Result<(), Failure> {
+        let mut policies = json!({});
+        match self.order.values.get("bundles").and_then(Value::as_i64) {
+            Some(0) | None => {}
+            Some(count) if count < 0 => return Err(Failure::Usage("there must be at least one bundle".to_owned())),
+            Some(count) => policies["bundles"] = json!({"numBundles": count}),
+        }
+        if let Some(clusters) = self.order.values.get("clusters") {
+            policies["replication_clusters"] = clusters.clone();
+        }
+        self.send("PUT", self.order.path("/namespaces/{namespace}"), Some(policies)).await.map(|_| ())
+    }
+
+    async fn offload_threshold(&mut self) -> Result<(), Failure> {
+        let bytes = self.get("/namespaces/{namespace}/offloadThreshold").await?;
+        let seconds = self.get("/namespaces/{namespace}/offloadThresholdInSeconds").await?;
+        let value = json!({"offloadThresholdInBytes": bytes, "offloadThresholdInSeconds": seconds});
+        self.show(&value, |out| {
+            line(out, &format!("offloadThresholdInBytes: {bytes}\noffloadThresholdInSeconds: {seconds}"));
+        });
+        Ok(())
+    }
+
+    async fn offload_deletion_lag(&mut self) -> Result<(), Failure> {
+        let lag = self.get("/namespaces/{namespace}/offloadDeletionLagMs").await?;
+        self.show(&lag, |out| match lag.as_i64() {
+            Some(millis) => line(out, &format!("{} minute(s)", millis / 60_000)),
+            None => line(out, "Unset for namespace. Defaulting to broker setting."),
+        });
+        Ok(())
+    }
+
+    /// Some kinds of storage have names of their own for the same things, and brokers of before know only those.
+    async fn offload_policies(&mut self) -> Result<(), Failure> {
+        let values = &self.order.values;
+        let mut policies = json!({
+            "managedLedgerOffloadDriver": values["driver"],
+            "managedLedgerOffloadedReadPriority": values["offloadedReadPriority"],
+        });
+        for (name, option) in [
+            ("managedLedgerOffloadThresholdInBytes", "offloadAfterThreshold"),
+            ("managedLedgerOffloadThresholdInSeconds", "offloadAfterThresholdInSeconds"),
+            ("managedLedgerOffloadDeletionLagInMillis", "offloadAfterElapsed"),
+        ] {
+            if let Some(value) = values.get(option) {
+                policies[name] = value.clone();
+            }
+        }
+        let own = match self.order.text("driver") {
+            "S3" | "aws-s3" if !values.contains_key("region") && !values.contains_key("endpoint") => {
+                return Err(Failure::Usage("S3 needs --region or --endpoint".to_owned()));
+            }
+            "S3" | "aws-s3" => "s3M",
+            "google-cloud-storage" => "gcsM",
+            _ => "",
+        };
+        for (name, option) in [
+            ("Region", "region"),
+            ("Bucket", "bucket"),
+            ("ServiceEndpoint", "endpoint"),
+            ("MaxBlockSizeInBytes", "maxBlockSize"),
+            ("ReadBufferSizeInBytes", "readBufferSize"),
+            ("CredentialId", "aws-id"),
+            ("CredentialSecret", "aws-secret"),
+            ("Role", "s3-role"),
+            ("RoleSessionName", "s3-role-session-name"),
+        ] {
+            let Some(value) = values.get(option) else { continue };
+            let is_of_s3 = name.starts_with("Credential") || name.starts_with("Role");
+            if !is_of_s3 {
+                policies[format!("managedLedgerOffload{name}")] = value.clone();
+            }
+            if own == "s3M" || (own == "gcsM" && !is_of_s3 && name != "ServiceEndpoint") {
+                policies[format!("{own}anagedLedgerOffload{name}")] = value.clone();
+            }
+        }
+        let path = match values.contains_key("namespace") {
+            true => "/namespaces/{namespace}/offloadPolicies",
+            false => "/{persistent}/offloadPolicies?isGlobal={global}",
+        };
+        self.send("POST", self.order.path(path), Some(policies)).await.map(|_| ())
+    }
+
+    async fn create_tenant(&mut self) -> Result<(), Failure> {
+        let clusters = match self.order.values.get("allowed-clusters") {
+            Some(clusters) if *clusters != json!([]) => clusters.clone(),
+            _ => self.get("/clusters").await?,
+        };
+        let roles = self.order.values.get("admin-roles").cloned().unwrap_or_else(|| json!([]));
+        let tenant = json!({"adminRoles": roles, "allowedClusters": clusters});
+        self.send("PUT", self.order.path("/tenants/{tenant}"), Some(tenant)).await.map(|_| ())
+    }
+
+    async fn update_tenant(&mut self) -> Result<(), Failure> {
+        let (roles, clusters) = (self.order.values.get("admin-roles"), self.order.values.get("allowed-clusters"));
+        let (roles, clusters) = match (roles, clusters) {
+            (Some(roles), Some(clusters)) => (roles.clone(), clusters.clone()),
+            (roles, clusters) => {
+                let now = self.get("/tenants/{tenant}").await?;
+                let or = |given: Option<&Value>, field: &str| given.cloned().unwrap_or_else(|| now[field].clone());
+                (or(roles, "adminRoles"), or(clusters, "allowedClusters"))
+            }
+        };
+        let tenant = json!({"adminRoles": roles, "allowedClusters": clusters});
+        self.send("POST", self.order.path("/tenants/{tenant}"), Some(tenant)).await.map(|_| ())
+    }
+
+    async fn list_clusters(&mut self) -> Result<(), Failure> {
+        let clusters = self.strings("/clusters").await?;
+        let current = match self.order.is("current") {
+            true => self.get("/brokers/configuration/runtime").await?["clusterName"].as_str().map(str::to_owned),
+            false => None,
+        };
+        self.show(&json!(clusters), |out| {
+            for cluster in &clusters {
+                let mark = if Some(cluster) == current.as_ref() { "(*)" } else { "" };
+                line(out, &format!("{cluster}{mark}"));
+            }
+        });
+        Ok(())
+    }
+
+    async fn delete_cluster(&mut self) -> Result<(), Failure> {
+        if self.order.is("all") {
+            for tenant in self.strings("/tenants").await? {
+                self.send("DELETE", format!("/admin/v2/tenants/{}?force=true", https::escaped(&tenant)), None).await?;
+            }
+        }
+        self.send("DELETE", self.order.path("/clusters/{cluster}"), None).await.map(|_| ())
+    }
+
+    async fn update_peer_clusters(&mut self) -> Result<(), Failure> {
+        let peers = self.order.values.get("peer-clusters").filter(|peers| **peers != json!([])).cloned();
+        self.send("POST", self.order.path("/clusters/{cluster}/peers"), peers).await.map(|_| ())
+    }
+
+    async fn get_schema(&mut self) -> Result<(), Failure> {
+        let version = self.order.values.get("version").and_then(Value::as_i64);
+        if self.order.is("all-version") {
+            if version.is_some() {
+                return Err(Failure::Usage("give either --version or --all-version".to_owned()));
+            }
+            let all = self.get("/schemas/{schema-topic}/schemas").await?;
+            let all: Vec<Value> = all["getSchemaResponses"].as_array().into_iter().flatten().map(schema).collect();
+            let format = if self.format == Format::Text { Format::Json } else { self.format };
+            for schema in all {
+                self.out.push_str(&print::formatted(&schema.to_string(), format));
+            }
+            return Ok(());
+        }
+        let path = if version.is_some() {
+            "/schemas/{schema-topic}/schema/{version}"
+        } else {
+            "/schemas/{schema-topic}/schema"
+        };
+        let answer = self.get(path).await?;
+        let schema = schema(&answer);
+        let shown =
+            if version.is_some() { schema } else { json!({"version": answer["version"], "schemaInfo": schema}) };
+        let format = if self.format == Format::Text { Format::Json } else { self.format };
+        self.out.push_str(&print::formatted(&shown.to_string(), format));
+        Ok(())
+    }
+
+    async fn list_coordinators(&mut self) -> Result<(), Failure> {
+        let coordinators = self.get("/admin/v3/transactions/coordinators").await?;
+        self.show(&coordinators, |out| {
+            for coordinator in coordinators.as_array().into_iter().flatten() {
+                line(
+                    out,
+                    &format!("{}    {}", coordinator["id"], coordinator["brokerServiceUrl"].as_str().unwrap_or("null")),
+                );
+            }
+        });
+        Ok(())
+    }
+}
+
+/// Over TLS where there is no other way.
+fn broker_of(lookup: &Value) -> &str {
+    let url = |name: &str| lookup[name].as_str().filter(|url| !url.is_empty());
+    url("brokerUrl").or(url("brokerUrlTls")).unwrap_or("null")
+}
+
+/// `LEDGER:ENTRY:PARTITION`
+fn id_text(id: &Value) -> String {
+    format!("{}:{}:{}", id["ledgerId"], id["entryId"], id["partitionIndex"])
+}
+
+/// What clients call a schema; its text is shown as the JSON that it mostly is.
+fn schema(answer: &Value) -> Value {
+    let text = answer["data"].as_str().unwrap_or_default();
+    let text = serde_json::from_str(text).unwrap_or_else(|_| Value::from(text));
+    json!({"type": answer["type"], "schema": text, "properties": answer["properties"]})
+}

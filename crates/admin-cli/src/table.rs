@@ -1,0 +1,369 @@
+//! The table of groups, verbs, options and requests, and how its text is read.
+//!
+//! The text stands in `verbs/*.txt`. A line without indentation begins something:
+//!
+//! ```text
+//! group NAME[,NAME…] ABOUT             the verbs below belong to it
+//! VERB[,VERB…] ARGUMENT… : ABOUT       a verb; an argument is a kind (topic, persistent, namespace, package) or any text
+//! policy NAME[,NAME…] SEGMENT [applied] [kept] : ABOUT     get-NAME, set-NAME and remove-NAME (not if `kept`) below `at`
+//! at ARGUMENT PATH                     where policies of the group are
+//! global                               from here on verbs have `--global`
+//! hidden                               from here on verbs are not listed
+//! ```
+//!
+//! What is indented belongs to the verb:
+//!
+//! ```text
+//! -s --long KIND[=DEFAULT|!]  ABOUT    an option, `!`: required; its value is called as the first long name
+//! --on -o | --off either!  ABOUT       one of both, as true or false
+//! @NAME                                the options called so in `shared.txt`; `$NAME` is the body they make
+//! [GUARD…] METHOD PATH[?QUERY] [BODY]  the request, if all guards hold: `x` given, `!x` not given, `x=value`
+//! … METHOD PATH text $x                  the body is a bare text, not JSON
+//! [GUARD…] no TEXT                     instead: refused with this text
+//! [GUARD…] ! NAME                      instead: a function of `special.rs`
+//! + METHOD PATH …                      one more request, after the line above
+//! set [METHOD] BODY, set ?QUERY        of a policy: what `set-NAME` sends
+//! = OUTPUT                             what is printed, see [`Output`]
+//! ask TEXT                             a question to be answered first, unless `--force` is given
+//! ```
+//!
+//! The first request whose guards hold is sent. `{x}` in a path and `$x` in a body stand for values; what is not given is left
+//! out of queries and objects.
+
+use crate::values::Kind;
+
+const SHARED: &str = include_str!("verbs/shared.txt");
+
+/// In the order of the help.
+const GROUPS: [&str; 5] = [
+    include_str!("verbs/topics.txt"),
+    include_str!("verbs/topic_policies.txt"),
+    include_str!("verbs/namespaces.txt"),
+    include_str!("verbs/cluster.txt"),
+    include_str!("verbs/compute.txt"),
+];
+
+#[derive(Debug)]
+pub(crate) struct Group {
+    /// The first is shown, the others are accepted.
+    pub(crate) names: Vec<&'static str>,
+    pub(crate) about: &'static str,
+    lines: Vec<&'static str>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Verb {
+    pub(crate) names: Vec<String>,
+    pub(crate) about: String,
+    pub(crate) is_hidden: bool,
+    pub(crate) arguments: Vec<&'static str>,
+    pub(crate) options: Vec<Opt>,
+    /// Bodies that shared options make together, by name.
+    pub(crate) bodies: Vec<(&'static str, &'static str)>,
+    pub(crate) steps: Vec<Step>,
+    pub(crate) output: Output,
+    pub(crate) question: Option<&'static str>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Opt {
+    pub(crate) names: Vec<&'static str>,
+    /// Of [`Kind::Either`]: those that say no.
+    pub(crate) off: Vec<&'static str>,
+    pub(crate) kind: Kind,
+    pub(crate) is_required: bool,
+    pub(crate) default: Option<&'static str>,
+    pub(crate) about: &'static str,
+}
+
+impl Opt {
+    /// What its value is called in paths and bodies.
+    pub(crate) fn key(&self) -> &'static str {
+        let long = self.names.iter().find(|name| name.starts_with("--"));
+        long.or(self.names.last()).map_or("", |name| name.trim_start_matches('-'))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Step {
+    pub(crate) guards: Vec<Guard>,
+    pub(crate) act: Act,
+}
+
+#[derive(Debug)]
+pub(crate) enum Guard {
+    Given(&'static str),
+    Missing(&'static str),
+    Is(&'static str, &'static str),
+}
+
+#[derive(Debug)]
+pub(crate) enum Act {
+    /// One after the other.
+    Send(Vec<Template>),
+    Refuse(&'static str),
+    Special(&'static str),
+}
+
+/// A request with places for values.
+#[derive(Debug)]
+pub(crate) struct Template {
+    pub(crate) method: &'static str,
+    pub(crate) path: String,
+    pub(crate) body: Option<&'static str>,
+}
+
+/// What is printed of an answer.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum Output {
+    /// Answers to GET as JSON in several lines; of others nothing.
+    #[default]
+    Json,
+    Nothing,
+    /// A list, a line each.
+    Lines,
+    /// An object, a line for each key.
+    Map,
+    /// A text, without quotation marks.
+    Text,
+    /// The same in capitals.
+    Upper,
+    /// JSON as another library of the original writes it.
+    Gson,
+    /// JSON in one line; with `--indent` in several.
+    Compact,
+    /// The same for each of a list.
+    Each,
+    /// A stored message.
+    Message,
+    /// This text, whatever the answer.
+    Say(&'static str),
+}
+
+/// All groups; what belongs to them is read when it is needed.
+pub(crate) fn groups() -> Vec<Group> {
+    let mut groups: Vec<Group> = Vec::new();
+    for line in GROUPS.iter().flat_map(|text| text.lines()) {
+        if let Some(head) = line.strip_prefix("group ") {
+            let (names, about) = head.split_once(' ').unwrap_or((head, ""));
+            groups.push(Group { names: names.split(',').collect(), about, lines: Vec::new() });
+        } else if !line.is_empty() && !line.starts_with('#') {
+            groups.last_mut().expect("the text begins with a group").lines.push(line);
+        }
+    }
+    groups
+}
+
+impl Group {
+    pub(crate) fn verbs(&self) -> Vec<Verb> {
+        let mut reading = Reading::default();
+        let mut lines = self.lines.iter().copied().peekable();
+        while let Some(head) = lines.next() {
+            let mut inner = Vec::new();
+            while let Some(line) = lines.next_if(|line| line.starts_with(' ')) {
+                inner.push(line.trim_start());
+            }
+            reading.section(head, &inner);
+        }
+        reading.verbs
+    }
+}
+
+/// What lines above mean for those below.
+#[derive(Default)]
+struct Reading {
+    verbs: Vec<Verb>,
+    at: (&'static str, &'static str),
+    is_global: bool,
+    is_hidden: bool,
+}
+
+const APPLIED: &str = "-ap -a --applied flag  What is in force, wherever it was set";
+const GLOBAL: &str = "-g --global flag  The rule that holds in all clusters";
+
+impl Reading {
+    fn section(&mut self, head: &'static str, inner: &[&'static str]) {
+        if let Some(at) = head.strip_prefix("at ") {
+            self.at = at.split_once(' ').expect("`at` names an argument and a path");
+        } else if head == "global" {
+            self.is_global = true;
+        } else if head == "hidden" {
+            self.is_hidden = true;
+        } else {
+            let (head, about) = head.split_once(" : ").expect("a verb says what it is about");
+            match head.strip_prefix("policy ") {
+                Some(policy) => self.policy(policy, about, inner),
+                None => self.verb(head, about, inner),
+            }
+        }
+    }
+
+    fn verb(&mut self, head: &'static str, about: &str, inner: &[&'static str]) {
+        let mut words = head.split(' ');
+        let names = words.next().unwrap_or_default().split(',').map(str::to_owned).collect();
+        let mut verb = Verb {
+            names,
+            about: about.to_owned(),
+            is_hidden: self.is_hidden,
+            arguments: words.collect(),
+            ..Verb::default()
+        };
+        inner.iter().for_each(|line| verb.line(line));
+        if self.is_global {
+            verb.line(GLOBAL);
+        }
+        self.verbs.push(verb);
+    }
+
+    /// Three verbs: what is in force, another value, no value.
+    fn policy(&mut self, head: &'static str, about: &str, inner: &[&'static str]) {
+        let words: Vec<&'static str> = head.split(' ').collect();
+        let has = |word| words.iter().skip(2).any(|other| *other == word);
+        let (argument, place) = self.at;
+        let names = |prefix: &str| words[0].split(',').map(|name| format!("{prefix}-{name}")).collect();
+        let path = |query: &str| {
+            let global = if self.is_global { "isGlobal={global}" } else { "" };
+            let query = [query, global].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("&");
+            format!("{place}/{}{}{query}", words[1], if query.is_empty() { "" } else { "?" })
+        };
+        let verb = |prefix: &str, opening: &str| Verb {
+            names: names(prefix),
+            about: format!("{opening} {about}"),
+            is_hidden: self.is_hidden,
+            arguments: vec![argument],
+            ..Verb::default()
+        };
+        let send =
+            |method, path, body| Step { guards: Vec::new(), act: Act::Send(vec![Template { method, path, body }]) };
+
+        let mut get = verb("get", "Print");
+        if has("applied") {
+            get.line(APPLIED);
+        }
+        get.steps.push(send("GET", path(if has("applied") { "applied={applied}" } else { "" }), None));
+
+        let mut set = verb("set", "Set");
+        let mut sent = ("POST", "", None);
+        for line in inner {
+            match line.strip_prefix("set ") {
+                None => set.line(line),
+                Some(query) if query.starts_with('?') => sent.1 = query.trim_start_matches('?'),
+                Some(body) => match body.strip_prefix("PUT ") {
+                    Some(body) => sent = ("PUT", "", Some(body)),
+                    None => sent.2 = Some(body),
+                },
+            }
+        }
+        let (method, query, body) = sent;
+        let body = body.or(set.bodies.first().map(|(_, body)| *body));
+        set.steps.push(send(method, path(query), body));
+
+        let whose = if argument == "namespace" { "broker" } else { "namespace" };
+        let mut remove = verb("remove", &format!("Leave it to the {whose}"));
+        remove.steps.push(send("DELETE", path(""), None));
+
+        let verbs = if has("kept") { vec![get, set] } else { vec![get, set, remove] };
+        for mut verb in verbs {
+            if self.is_global {
+                verb.line(GLOBAL);
+            }
+            self.verbs.push(verb);
+        }
+    }
+}
+
+impl Verb {
+    /// One of the lines that belong to a verb.
+    fn line(&mut self, line: &'static str) {
+        if line.starts_with('-') {
+            return self.options.push(option(line));
+        }
+        if let Some(name) = line.strip_prefix('@') {
+            return self.include(name);
+        }
+        if let Some(question) = line.strip_prefix("ask ") {
+            return self.question = Some(question);
+        }
+        if let Some(output) = line.strip_prefix("= ") {
+            return self.output = Output::parse(output);
+        }
+        if let Some(more) = line.strip_prefix("+ ") {
+            let Some(Step { act: Act::Send(requests), .. }) = self.steps.last_mut() else {
+                panic!("nothing to add a request to: {line}")
+            };
+            return requests.push(template(more));
+        }
+        let (guards, act) = match line.strip_prefix('[') {
+            Some(rest) => rest.split_once("] ").expect("guards end with a bracket"),
+            None => ("", line),
+        };
+        let act = match act.split_once(' ').expect("a step has a word and more") {
+            ("no", text) => Act::Refuse(text),
+            ("!", name) => Act::Special(name),
+            _ => Act::Send(vec![template(act)]),
+        };
+        self.steps.push(Step { guards: guards.split_whitespace().map(guard).collect(), act });
+    }
+
+    fn include(&mut self, name: &'static str) {
+        let mut sections = SHARED.split("\noptions ");
+        let section = sections.find_map(|section| section.strip_prefix(name)?.strip_prefix('\n'));
+        for line in section.unwrap_or_else(|| panic!("no options are called {name}")).lines() {
+            match line.trim_start().strip_prefix("as ") {
+                Some(body) => self.bodies.push((name, body)),
+                None => self.line(line.trim_start()),
+            }
+        }
+    }
+}
+
+impl Output {
+    fn parse(text: &'static str) -> Output {
+        match text {
+            "nothing" => Output::Nothing,
+            "lines" => Output::Lines,
+            "map" => Output::Map,
+            "text" => Output::Text,
+            "upper" => Output::Upper,
+            "gson" => Output::Gson,
+            "compact" => Output::Compact,
+            "each" => Output::Each,
+            "message" => Output::Message,
+            _ => Output::Say(text.strip_prefix("say ").unwrap_or_else(|| panic!("no output is called {text}"))),
+        }
+    }
+}
+
+fn option(line: &'static str) -> Opt {
+    let (head, about) = line.split_once("  ").unwrap_or((line, ""));
+    let (names, kind) = head.rsplit_once(' ').expect("an option has a kind");
+    let (on, off) = names.split_once(" | ").unwrap_or((names, ""));
+    let is_required = kind.ends_with('!');
+    let (kind, default) = match kind.trim_end_matches('!').split_once('=') {
+        Some((kind, default)) => (kind, Some(default)),
+        None => (kind.trim_end_matches('!'), None),
+    };
+    Opt {
+        names: on.split(' ').collect(),
+        off: off.split_whitespace().collect(),
+        kind: Kind::parse(kind),
+        is_required,
+        default,
+        about,
+    }
+}
+
+fn guard(text: &'static str) -> Guard {
+    match (text.strip_prefix('!'), text.split_once('=')) {
+        (Some(name), _) => Guard::Missing(name),
+        (None, Some((name, value))) => Guard::Is(name, value),
+        (None, None) => Guard::Given(text),
+    }
+}
+
+fn template(text: &'static str) -> Template {
+    let mut parts = text.splitn(3, ' ');
+    let method = parts.next().unwrap_or_default();
+    let path = parts.next().expect("a request has a path").to_owned();
+    Template { method, path, body: parts.next() }
+}

@@ -1,0 +1,232 @@
+//! Every verb against the requests that the original's client makes for it.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::command_line::{Wanted, next_words, parse};
+use crate::failure::Failure;
+use crate::print::Format;
+use crate::request::Request;
+use crate::server::{Reply, Server};
+use crate::table::groups;
+use crate::{execute, help};
+
+/// Command line, what the original's client is asked for, and the requests that it made.
+const REQUESTS: &str = include_str!("../tests/requests.tsv");
+
+/// Answers like the server that the original's requests were recorded with.
+#[derive(Default)]
+struct Recorder {
+    requests: Vec<String>,
+}
+
+impl Server for Recorder {
+    async fn ask(&mut self, request: Request) -> Result<Reply, Failure> {
+        let body = request.body.as_ref().map_or(String::new(), |body| format!(" {}", String::from_utf8_lossy(body)));
+        let body = if request.content_type.starts_with("multipart/form-data") { " form" } else { &body };
+        self.requests.push(format!("{} {}{body}", request.method, request.path));
+        let answer = match (request.method, request.path.as_str()) {
+            ("GET", "/admin/v2/clusters") => r#"["standalone"]"#,
+            ("GET", "/admin/v2/tenants/mine") => r#"{"adminRoles":["boss"],"allowedClusters":["standalone"]}"#,
+            ("GET", "/admin/v2/persistent/t/n/two/partitions") => r#"{"partitions":2}"#,
+            ("GET", path) if path.starts_with("/lookup/") => r#"{"brokerUrl":"pulsar://a:6650"}"#,
+            _ => "",
+        };
+        Ok(Reply { body: answer.into(), ..Reply::default() })
+    }
+
+    async fn pause(&mut self) {}
+}
+
+/// Ten thousand seconds after 1970.
+const NOW_MS: i64 = 10_000_000;
+
+/// The words of a line, with `"` around those that hold spaces or nothing.
+fn words(line: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    for (at, part) in line.split('"').enumerate() {
+        match at % 2 {
+            0 => words.extend(part.split_whitespace().map(str::to_owned)),
+            _ => words.push(part.to_owned()),
+        }
+    }
+    words
+}
+
+/// What it asks for, or why it does not.
+fn requests(line: &str) -> String {
+    let order = match parse(&words(line), NOW_MS) {
+        Ok(Wanted::Run(_, order)) => order,
+        Ok(other) => return format!("{other:?}"),
+        Err(failure) => return format!("! {failure}"),
+    };
+    let mut server = Recorder::default();
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let done = runtime.block_on(execute(&order, &mut server, &mut String::new(), Format::Text));
+    // Nobody cares for the empty answers here.
+    match done {
+        Err(Failure::Usage(reason)) => format!("! {reason}"),
+        _ => server.requests.join(" ; "),
+    }
+}
+
+/// Parts of a query that say what holds anyway.
+const SAID_ANYWAY: [&str; 5] = ["", "isGlobal=false", "applied=false", "messageTTL=0", "deleteSchema=true"];
+
+/// Method and path, query, body; the order of a query means nothing.
+fn parts(request: &str) -> (String, BTreeSet<&str>, Value) {
+    let mut parts = request.splitn(3, ' ');
+    let (method, url) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let (path, query) = url.split_once('?').unwrap_or((url, ""));
+    let body = parts.next().map_or(Value::Null, |body| serde_json::from_str(body).unwrap_or(body.into()));
+    let query = query.split('&').filter(|part| !SAID_ANYWAY.contains(part)).collect();
+    // A colon needs no escape where it stands.
+    (format!("{method} {}", path.replace("%3A", ":")), query, body)
+}
+
+/// Fields that say what holds anyway may be on one side alone: the original says them all.
+fn is_same_body(ours: &Value, original: &Value) -> bool {
+    match (ours, original) {
+        (Value::Object(ours), Value::Object(original)) => {
+            let names: BTreeSet<&String> = ours.keys().chain(original.keys()).collect();
+            names.into_iter().all(|name| match (ours.get(name), original.get(name)) {
+                (Some(ours), Some(original)) => is_same_body(ours, original),
+                (one, other) => one.or(other).is_some_and(|value| is_default(name, value)),
+            })
+        }
+        (Value::Number(ours), Value::Number(original)) => ours.as_f64() == original.as_f64(),
+        _ => ours == original,
+    }
+}
+
+fn is_default(name: &str, value: &Value) -> bool {
+    let text = value.to_string();
+    // Of storage, whichever it is; derived from the driver; of classes that there are not.
+    let of_others =
+        ["Driver", "InBytes", "Threads", "Rounds", "offloadersDirectory", "SessionName", "SslFactoryPlugin"];
+    let plain = ["false", "0", "-1", "{}", "[]", "\"None\"", "\"UNDEFINED\"", "\"JKS\""];
+    plain.contains(&text.as_str())
+        || of_others.iter().any(|part| name.ends_with(part))
+        || (name == "auth_policies" && !text.contains('['))
+}
+
+#[test]
+fn verbs_ask_what_the_originals_client_asks() {
+    let mut wrong = Vec::new();
+    for line in REQUESTS.lines().filter(|line| !line.starts_with('#')) {
+        let columns: Vec<&str> = line.split('\t').collect();
+        let (command, original) = (columns[0], columns[2]);
+        let ours = requests(command);
+        // What it asks at once comes in any order.
+        let mut left: Vec<_> = original.split(" ; ").map(parts).collect();
+        let mut right: Vec<_> = ours.split(" ; ").map(parts).collect();
+        left.sort_by(|a, b| a.0.cmp(&b.0));
+        right.sort_by(|a, b| a.0.cmp(&b.0));
+        let same = left.len() == right.len()
+            && left.iter().zip(&right).all(|(a, b)| a.0 == b.0 && a.1 == b.1 && is_same_body(&b.2, &a.2));
+        if !same {
+            wrong.push(format!("{command}\n  original: {original}\n  ours:     {ours}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{}\n{} differ", wrong.join("\n"), wrong.len());
+}
+
+/// A verb that nobody has compared may ask for anything.
+#[test]
+fn every_verb_is_compared() {
+    let compared: BTreeSet<Vec<&str>> =
+        REQUESTS.lines().map(|line| line.split([' ', '\t']).take(2).collect()).collect();
+    let mut missing = Vec::new();
+    for group in groups() {
+        for verb in group.verbs() {
+            let names = verb.names.iter().map(String::as_str);
+            let is_compared =
+                names.clone().any(|name| group.names.iter().any(|group| compared.contains(&vec![*group, name])));
+            if !is_compared {
+                missing.push(format!("{} {}", group.names[0], verb.names[0]));
+            }
+        }
+    }
+    // A schema needs a Java machine, and the original's client computes what to offload.
+    assert_eq!(missing, ["topics offload", "schemas extract"]);
+}
+
+#[test]
+fn mistakes_are_named_with_the_way_out() {
+    let check = |line: &str, expected: &str| assert_eq!(requests(line), format!("! {expected}"), "{line}");
+    check("topcs list t/n", "there is no group `topcs`: did you mean `topics`?");
+    check("stats t", "`stats` belongs to a group: did you mean `topics stats`?");
+    check("topics lst t/n", "there is no verb `lst` of topics: did you mean `list`?");
+    check("topics skip t --cuont 3", "there is no option `--cuont` of skip: did you mean `--count`?");
+    check("topics skip t -s s", "skip needs `-n`");
+    check("topics skip t -s", "`-s` needs a value");
+    check("topics skip t -s s -n many", "cannot take `-n many`: expected a whole number");
+    check("topics skip t -s s -n 1 -n 2", "`-n` stands there twice");
+    check("topics stats", "stats needs a topic");
+    check("topics stats a b", "stats does not take `b`");
+    check(
+        "topics stats a//b",
+        "cannot take `a//b`: cannot parse `a//b`: `` must be of letters, digits and `-=:._`, and not empty",
+    );
+    check("topics set-deduplication t", "set-deduplication needs `--enable` or `--disable`");
+    check("topics set-deduplication t -e -d", "give either `--enable` or `--disable`");
+    check("topics expire-messages t -s s", "give --expireTime or --position");
+    check(
+        "topics reset-cursor non-persistent://a/b/c -s s -m latest",
+        "cannot take `non-persistent://a/b/c`: expected a persistent topic",
+    );
+    check("namespaces unload t/n -d a:1", "--destinationBroker needs --bundle");
+    check("namespaces set-backlog-quota t/n -p producer_exception", "--type destination_storage needs --limit");
+    check(
+        "namespaces set-retention t/n -t 3q -s 1M",
+        "cannot take `-t 3q`: expected a time like 30, 100m, 3h, 2d or 5w",
+    );
+    check("resource-quotas get -n t/n", "give --namespace and --bundle together");
+    check("--admin-ulr x topics list t/n", "there is no option `--admin-ulr`: did you mean `--admin-url`?");
+}
+
+#[test]
+fn options_are_read_as_the_original_reads_them() {
+    let same = |a: &str, b: &str| assert_eq!(requests(a), requests(b));
+    let skip = "topics skip t -s s -n 3";
+    same(skip, "topics skip --subscription=s -n3 t");
+    same(skip, "topics skip -ss --count 3 -- t");
+    same(skip, "persistent skip -s=s t -n=3");
+    same("topics stats t -gpb", "topics stats t --get-precise-backlog=true");
+    same("namespaces set-property t/n -k a -v -1", "namespaces set-property t/n -k a -v=-1");
+}
+
+#[test]
+fn everything_has_help() {
+    for group in groups() {
+        let text = help::text(Some(&group), None);
+        for verb in group.verbs() {
+            let is_listed = text.lines().any(|line| line.split_whitespace().next() == Some(&verb.names[0]));
+            assert_eq!(is_listed, !verb.is_hidden, "{} {}", group.names[0], verb.names[0]);
+            let text = help::text(Some(&group), Some(&verb));
+            for option in &verb.options {
+                assert!(
+                    !option.about.is_empty() && text.contains(option.about),
+                    "{} {:?}",
+                    verb.names[0],
+                    option.names
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn shells_hear_what_may_come_next() {
+    let check = |line: &str, expected: &[&str]| {
+        let next = next_words(&words(line));
+        assert!(expected.iter().all(|word| next.iter().any(|next| next == word)), "{line}: {next:?}");
+    };
+    check("", &["topics", "brokers", "--admin-url"]);
+    check("--admin-url x", &["topics"]);
+    check("topics", &["list", "set-replication-clusters"]);
+    check("topics set-replicated-subscription-status t", &["--subscription", "--enable", "--disable"]);
+    assert_eq!(next_words(&words("nothing")), [] as [&str; 0]);
+    assert!(!next_words(&words("topics")).contains(&"get-maxProducers".to_owned()));
+}

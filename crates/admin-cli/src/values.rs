@@ -1,0 +1,368 @@
+//! What options and arguments may be: sizes, times, names, positions.
+
+use std::fs;
+
+use pulsar_proto::{NamespaceName, TopicName};
+use serde_json::{Map, Value, json};
+
+/// What an option takes. Its value is kept as the JSON that requests carry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    /// Nothing: it is `true` when it is there. `--name=false` is understood, too.
+    Flag,
+    /// Nothing: some of its names say yes, the others no.
+    Either,
+    Text,
+    /// 32 bits.
+    Int,
+    /// The same, above 0.
+    Count,
+    /// 64 bits.
+    Long,
+    Longs,
+    Double,
+    /// `10M`, `-1`: as bytes.
+    Bytes,
+    /// The same, in 32 bits.
+    Bytes32,
+    /// The same, as megabytes.
+    Megabytes,
+    /// `3h`, `-1`: as seconds.
+    Seconds,
+    Minutes,
+    Millis,
+    /// So long ago: as milliseconds since 1970.
+    Ago,
+    /// `2021-06-28T16:53:08Z`: as milliseconds since 1970.
+    Date,
+    /// Texts between commas; only these, if any are named.
+    List(&'static str),
+    /// `a=1`; may be repeated.
+    Pairs,
+    /// One of these, in any letter case, with `-` or `_`.
+    Choice(&'static str),
+    /// `latest`, `earliest` or `LEDGER:ENTRY`.
+    Message,
+    /// `LEDGER:ENTRY`, in the partition that the topic is.
+    Position,
+    Topic,
+    Persistent,
+    Namespace,
+    Package,
+    /// The JSON that is in a file.
+    File,
+}
+
+impl Kind {
+    pub(crate) fn parse(text: &'static str) -> Kind {
+        match text {
+            "flag" => Kind::Flag,
+            "either" => Kind::Either,
+            "text" => Kind::Text,
+            "int" => Kind::Int,
+            "count" => Kind::Count,
+            "long" => Kind::Long,
+            "longs" => Kind::Longs,
+            "double" => Kind::Double,
+            "bytes" => Kind::Bytes,
+            "bytes32" => Kind::Bytes32,
+            "megabytes" => Kind::Megabytes,
+            "seconds" => Kind::Seconds,
+            "minutes" => Kind::Minutes,
+            "millis" => Kind::Millis,
+            "ago" => Kind::Ago,
+            "date" => Kind::Date,
+            "list" => Kind::List(""),
+            "pairs" => Kind::Pairs,
+            "message" => Kind::Message,
+            "position" => Kind::Position,
+            "topic" => Kind::Topic,
+            "persistent" => Kind::Persistent,
+            "namespace" => Kind::Namespace,
+            "package" => Kind::Package,
+            "file" => Kind::File,
+            _ => text.strip_prefix("list:").map_or(Kind::Choice(text), Kind::List),
+        }
+    }
+
+    /// Whether the next argument belongs to it.
+    pub(crate) fn takes_value(self) -> bool {
+        !matches!(self, Kind::Flag | Kind::Either)
+    }
+
+    /// For the help.
+    pub(crate) fn placeholder(self) -> &'static str {
+        match self {
+            Kind::Flag | Kind::Either => "",
+            Kind::Text => "TEXT",
+            Kind::Int | Kind::Count | Kind::Long | Kind::Double => "NUMBER",
+            Kind::Longs => "NUMBER,…",
+            Kind::Bytes | Kind::Bytes32 | Kind::Megabytes => "SIZE",
+            Kind::Seconds | Kind::Minutes | Kind::Millis | Kind::Ago => "TIME",
+            Kind::Date => "DATE",
+            Kind::List("") => "TEXT,…",
+            Kind::List(choices) | Kind::Choice(choices) => choices,
+            Kind::Pairs => "NAME=VALUE",
+            Kind::Message | Kind::Position => "ID",
+            Kind::Topic | Kind::Persistent => "TOPIC",
+            Kind::Namespace => "TENANT/NAMESPACE",
+            Kind::Package => "TYPE://TENANT/NAMESPACE/NAME@VERSION",
+            Kind::File => "FILE",
+        }
+    }
+
+    /// The value, or what was expected instead. `now_ms`: since 1970.
+    pub(crate) fn read(self, text: &str, now_ms: i64) -> Result<Value, String> {
+        let wrong = |expected: &str| format!("expected {expected}");
+        match self {
+            Kind::Flag | Kind::Either => match text {
+                "true" => Ok(Value::Bool(true)),
+                "false" => Ok(Value::Bool(false)),
+                _ => Err(wrong("true or false")),
+            },
+            Kind::Text => Ok(text.into()),
+            Kind::Int => text.parse::<i32>().map(Value::from).map_err(|_| wrong("a whole number of 32 bits")),
+            Kind::Count => match text.parse::<i32>() {
+                Ok(number) if number > 0 => Ok(number.into()),
+                _ => Err(wrong("a whole number above 0")),
+            },
+            Kind::Long => text.parse::<i64>().map(Value::from).map_err(|_| wrong("a whole number")),
+            Kind::Longs => {
+                let numbers: Option<Vec<i64>> = text.split(',').map(|number| parse_whole(number.trim())).collect();
+                numbers.map(Value::from).ok_or_else(|| wrong("whole numbers, separated by commas"))
+            }
+            Kind::Double => text
+                .parse::<f64>()
+                .ok()
+                .filter(|number| *number >= 0.0)
+                .map(Value::from)
+                .ok_or_else(|| wrong("a number that is not below 0")),
+            Kind::Bytes => bytes(text).map(Value::from),
+            Kind::Bytes32 => match bytes(text)? {
+                size @ 1..=0x7fff_ffff => Ok(size.into()),
+                _ => Err(wrong("a size above 0 and below 2G")),
+            },
+            Kind::Megabytes => Ok(match bytes(text)? {
+                -1 => -1,
+                size => size >> 20,
+            }
+            .into()),
+            Kind::Seconds => match seconds(text)? {
+                time if i32::try_from(time).is_ok() => Ok(time.into()),
+                _ => Err(wrong("at most 68 years")),
+            },
+            Kind::Minutes => Ok(match seconds(text)? {
+                -1 => -1,
+                time => time / 60,
+            }
+            .into()),
+            Kind::Millis => seconds(text)?.checked_mul(1000).map(Value::from).ok_or_else(|| wrong("a shorter time")),
+            Kind::Ago => {
+                let time = seconds(text)?.checked_mul(1000).and_then(|ms| now_ms.checked_sub(ms));
+                time.map(Value::from).ok_or_else(|| wrong("a shorter time"))
+            }
+            Kind::Date => date(text).map(Value::from).ok_or_else(|| wrong("a time like 2021-06-28T16:53:08Z")),
+            Kind::List(choices) => {
+                let items = text.split(',').filter(|item| !item.is_empty());
+                let items: Result<Vec<Value>, String> = items
+                    .map(|item| if choices.is_empty() { Ok(item.into()) } else { choice(choices, item) })
+                    .collect();
+                items.map(Value::from)
+            }
+            Kind::Pairs => {
+                let pairs = text.split(',').filter(|pair| !pair.is_empty());
+                let pair = |pair: &str| match pair.split_once('=') {
+                    Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.into())),
+                    _ => Err(wrong("NAME=VALUE")),
+                };
+                pairs.map(pair).collect::<Result<Map<String, Value>, String>>().map(Value::from)
+            }
+            Kind::Choice(choices) => choice(choices, text),
+            Kind::Message => match text {
+                "latest" => Ok(position(i64::MAX, i64::MAX)),
+                "earliest" => Ok(position(-1, -1)),
+                _ => read_position(text).ok_or_else(|| wrong("latest, earliest or LEDGER:ENTRY")),
+            },
+            Kind::Position => read_position(text).ok_or_else(|| wrong("LEDGER:ENTRY")),
+            Kind::Topic => topic(text).map(|topic| topic.as_str().into()),
+            Kind::Persistent => match topic(text)? {
+                topic if topic.is_persistent() => Ok(topic.as_str().into()),
+                _ => Err(wrong("a persistent topic")),
+            },
+            Kind::Namespace => match NamespaceName::parse(text) {
+                Ok(namespace) => Ok(namespace.as_str().into()),
+                Err(error) => Err(error.to_string()),
+            },
+            Kind::Package => match package(text) {
+                Some(_) => Ok(text.into()),
+                None => Err(wrong("function://, sink:// or source:// and TENANT/NAMESPACE/NAME[@VERSION]")),
+            },
+            Kind::File => {
+                let content = fs::read(text).map_err(|error| format!("cannot read it: {error}"))?;
+                serde_json::from_slice(&content).map_err(|error| format!("it does not hold JSON: {error}"))
+            }
+        }
+    }
+}
+
+pub(crate) fn topic(text: &str) -> Result<TopicName, String> {
+    TopicName::parse(text).map_err(|error| error.to_string())
+}
+
+/// `type/tenant/namespace/name[/version]`
+pub(crate) fn package(text: &str) -> Option<String> {
+    let (kind, rest) = text.split_once("://")?;
+    let (name, version) = rest.split_once('@').map_or((rest, None), |(name, version)| (name, Some(version)));
+    let is_whole = ["function", "sink", "source"].contains(&kind) && name.split('/').count() == 3;
+    is_whole.then(|| [Some(kind), Some(name), version].into_iter().flatten().collect::<Vec<_>>().join("/"))
+}
+
+fn parse_whole(text: &str) -> Option<i64> {
+    text.parse().ok()
+}
+
+fn choice(choices: &str, text: &str) -> Result<Value, String> {
+    let plain = text.replace('-', "_");
+    let found = choices.split('|').find(|choice| choice.replace('-', "_").eq_ignore_ascii_case(&plain));
+    found.map(Value::from).ok_or_else(|| format!("expected one of {}", choices.replace('|', ", ")))
+}
+
+fn position(ledger: i64, entry: i64) -> Value {
+    json!({"ledgerId": ledger, "entryId": entry, "partitionIndex": -1})
+}
+
+fn read_position(text: &str) -> Option<Value> {
+    let (ledger, entry) = text.split_once(':')?;
+    Some(position(parse_whole(ledger)?, parse_whole(entry)?))
+}
+
+/// `4096`, `100K`, `10M`, `16G`, `2T`, `-1`.
+fn bytes(text: &str) -> Result<i64, String> {
+    let shift = match text.bytes().last().map(|unit| unit.to_ascii_lowercase()) {
+        Some(b'k') => 10,
+        Some(b'm') => 20,
+        Some(b'g') => 30,
+        Some(b't') => 40,
+        _ => 0,
+    };
+    let digits = if shift == 0 { text } else { &text[..text.len() - 1] };
+    let size = parse_whole(digits).and_then(|number| number.checked_mul(1 << shift));
+    size.ok_or_else(|| "expected a size like 4096, 100K, 10M, 16G or 2T".to_owned())
+}
+
+/// `30`, `30s`, `100m`, `3h`, `2d`, `5w`, `1y`, `-1`.
+fn seconds(text: &str) -> Result<i64, String> {
+    let unit = match text.bytes().last().map(|unit| unit.to_ascii_lowercase()) {
+        Some(b's') => Some(1),
+        Some(b'm') => Some(60),
+        Some(b'h') => Some(3600),
+        Some(b'd') => Some(86_400),
+        Some(b'w') => Some(7 * 86_400),
+        Some(b'y') => Some(365 * 86_400),
+        _ => None,
+    };
+    let digits = if unit.is_some() { &text[..text.len() - 1] } else { text };
+    let time = parse_whole(digits).and_then(|number| number.checked_mul(unit.unwrap_or(1)));
+    time.ok_or_else(|| "expected a time like 30, 100m, 3h, 2d or 5w".to_owned())
+}
+
+/// Milliseconds since 1970 of a date with time and offset from Greenwich.
+pub(crate) fn date(text: &str) -> Option<i64> {
+    let (day, rest) = text.split_once('T')?;
+    let (time, offset) = match rest.strip_suffix('Z') {
+        Some(time) => (time, 0),
+        None => {
+            let at = rest.rfind(['+', '-'])?;
+            let (hours, minutes) = rest.get(at + 1..)?.split_once(':')?;
+            let minutes = number(hours, 2, 18)? * 60 + number(minutes, 2, 59)?;
+            (&rest[..at], if rest[at..].starts_with('-') { -minutes } else { minutes })
+        }
+    };
+    let mut day = day.split('-');
+    let (year, month, date) = (number(day.next()?, 4, 9999)?, number(day.next()?, 2, 12)?, number(day.next()?, 2, 31)?);
+    let (time, fraction) = time.split_once('.').unwrap_or((time, ""));
+    let mut time = time.split(':');
+    let (hour, minute) = (number(time.next()?, 2, 23)?, number(time.next()?, 2, 59)?);
+    let second = time.next().map_or(Some(0), |second| number(second, 2, 59))?;
+    if day.next().is_some()
+        || time.next().is_some()
+        || month == 0
+        || date == 0
+        || !fraction.bytes().all(|b| b.is_ascii_digit())
+    {
+        return None;
+    }
+    let millis = fraction.bytes().chain(*b"000").take(3).fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0'));
+    // Years begin with March here, so that the odd day is the last of one.
+    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
+    let days = year * 365 + year / 4 - year / 100 + year / 400 + (month * 153 + 2) / 5 + date - 1 - 719_468;
+    Some(((days * 24 + hour) * 60 + minute - offset) * 60_000 + second * 1000 + millis)
+}
+
+/// A number of so many digits, up to `most`.
+fn number(text: &str, digits: usize, most: i64) -> Option<i64> {
+    let is_plain = text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse().ok().filter(|number| is_plain && *number <= most)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_of_every_kind() {
+        let check = |kind: &'static str, text: &str, expected: &str| {
+            let read = match Kind::parse(kind).read(text, 10_000_000) {
+                Ok(value) => value.to_string(),
+                Err(error) => format!("! {error}"),
+            };
+            assert_eq!(read, expected, "{kind} {text}");
+        };
+        check("bytes", "10M", "10485760");
+        check("bytes", "-1", "-1");
+        check("bytes", "1t", "1099511627776");
+        check("bytes", "9999999999G", "! expected a size like 4096, 100K, 10M, 16G or 2T");
+        check("bytes", "M", "! expected a size like 4096, 100K, 10M, 16G or 2T");
+        check("bytes", "ü", "! expected a size like 4096, 100K, 10M, 16G or 2T");
+        check("megabytes", "10G", "10240");
+        check("megabytes", "4096", "0");
+        check("megabytes", "-1", "-1");
+        check("seconds", "3h", "10800");
+        check("seconds", "-1", "-1");
+        check("seconds", "100y", "! expected at most 68 years");
+        check("seconds", "", "! expected a time like 30, 100m, 3h, 2d or 5w");
+        check("minutes", "120", "2");
+        check("minutes", "-1", "-1");
+        check("millis", "1s", "1000");
+        check("ago", "1m", "9940000");
+        check("count", "0", "! expected a whole number above 0");
+        check("int", "3000000000", "! expected a whole number of 32 bits");
+        check("longs", "1,2", "[1,2]");
+        check("list", "a,b,", r#"["a","b"]"#);
+        check("list:Exclusive|Shared", "shared", r#"["Shared"]"#);
+        check("list:Exclusive|Shared", "a", "! expected one of Exclusive, Shared");
+        check("pairs", "a=1,b=x=y", r#"{"a":"1","b":"x=y"}"#);
+        check("pairs", "a", "! expected NAME=VALUE");
+        check("message", "earliest", r#"{"entryId":-1,"ledgerId":-1,"partitionIndex":-1}"#);
+        check("message", "5:", "! expected latest, earliest or LEDGER:ENTRY");
+        check("topic", "t", r#""persistent://public/default/t""#);
+        check("persistent", "non-persistent://a/b/c", "! expected a persistent topic");
+        check("package", "sink://a/b/c@1", r#""sink://a/b/c@1""#);
+        check("package", "a/b/c", "! expected function://, sink:// or source:// and TENANT/NAMESPACE/NAME[@VERSION]");
+    }
+
+    #[test]
+    fn dates() {
+        for (text, expected) in [
+            ("1970-01-01T00:00:00Z", Some(0)),
+            ("2021-06-28T16:53:08Z", Some(1_624_899_188_000)),
+            ("2021-06-28T16:53:08.123456789+08:00", Some(1_624_870_388_123)),
+            ("2000-02-29T23:59:59.9-00:30", Some(951_870_599_900)),
+            ("2021-06-28", None),
+            ("2021-13-01T00:00:00Z", None),
+            ("2021-06-28T16:53:08", None),
+        ] {
+            assert_eq!(date(text), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Bodies of the type `multipart/form-data` (RFC 7578).
+
+use std::collections::BTreeMap;
+
+const MAX_BOUNDARY_BYTES: usize = 70;
+const MAX_FIELDS: usize = 16;
+
+/// The content of each field by its name. `None`: it is no such body, or not a whole one.
+pub(crate) fn fields<'b>(content_type: &str, body: &'b [u8]) -> Option<BTreeMap<&'b str, &'b [u8]>> {
+    let boundary = parameter(content_type, "boundary").filter(|boundary| boundary.len() <= MAX_BOUNDARY_BYTES)?;
+    let between = format!("\r\n--{boundary}");
+    let (_, mut rest) = cut(body, between.trim_start())?;
+    let mut fields = BTreeMap::new();
+    for _ in 0..=MAX_FIELDS {
+        if rest.starts_with(b"--") {
+            return Some(fields);
+        }
+        let (part, behind) = cut(rest, &between)?;
+        let (head, content) = cut(part, "\r\n\r\n")?;
+        // The name of a file, which follows that of the field, may be in any encoding.
+        let name =
+            head.utf8_chunks().flat_map(|chunk| chunk.valid().lines()).find_map(|line| parameter(line, "name"))?;
+        fields.insert(name, content);
+        rest = behind;
+    }
+    None
+}
+
+fn parameter<'h>(header: &'h str, name: &str) -> Option<&'h str> {
+    let mut all = header.split(';').filter_map(|one| one.split_once('='));
+    all.find(|(key, _)| key.trim().eq_ignore_ascii_case(name)).map(|(_, value)| value.trim().trim_matches('"'))
+}
+
+/// What stands before and behind the first `mark`.
+fn cut<'b>(bytes: &'b [u8], mark: &str) -> Option<(&'b [u8], &'b [u8])> {
+    let mark = mark.as_bytes();
+    let at = bytes.windows(mark.len()).position(|here| here[0] == mark[0] && here == mark)?;
+    Some((&bytes[..at], &bytes[at + mark.len()..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_forms_are_taken() {
+        let body =
+            b"--b\r\nContent-Disposition: form-data; name=\"file\"; filename=\"\xff\"\r\n\r\nx--b\r\n\r\n\xff\r\n\
+                     --b\r\nContent-Type: a/b\r\ncontent-disposition: form-data;name=empty\r\n\r\n\r\n--b--";
+        let kind = "multipart/form-data; Boundary=\"b\"";
+        let expected = BTreeMap::from([("file", &b"x--b\r\n\r\n\xff"[..]), ("empty", b"")]);
+        assert_eq!(fields(kind, body), Some(expected));
+        assert_eq!(fields("application/json", body), None);
+        (0..body.len()).for_each(|end| assert_eq!(fields(kind, &body[..end]), None, "{end}"));
+    }
+}

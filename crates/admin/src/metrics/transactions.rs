@@ -1,0 +1,76 @@
+//! Series about transactions. There are none of coordinators, topics and subscriptions that have had no transaction.
+
+use std::collections::BTreeMap;
+
+use broker::door::{CoordinatorStats, TRANSACTION_DURATIONS_MS, TopicName};
+use broker::stats::TopicMetrics;
+
+use super::Page;
+
+type Labels = Vec<(&'static str, String)>;
+
+/// By name and labels.
+#[derive(Default)]
+struct Sums(BTreeMap<String, BTreeMap<Labels, u64>>);
+
+impl Sums {
+    fn add(&mut self, name: &str, labels: &Labels, value: u64) {
+        *self.0.entry(format!("pulsar_txn_{name}")).or_default().entry(labels.clone()).or_default() += value;
+    }
+
+    fn coordinator(&mut self, id: u64, stats: &CoordinatorStats) {
+        let (labels, counters) = (vec![("coordinator_id", id.to_string())], stats.counters);
+        self.add("active_count", &labels, stats.active);
+        self.add("created_total", &labels, counters.created);
+        self.add("committed_total", &labels, counters.committed);
+        self.add("aborted_total", &labels, counters.aborted);
+        self.add("timeout_total", &labels, counters.timed_out);
+        self.add("append_log_total", &labels, counters.records);
+        let bounds = TRANSACTION_DURATIONS_MS.iter().map(u64::to_string).chain(["overflow".to_owned()]);
+        for (bound, count) in bounds.zip(counters.durations) {
+            self.add(&format!("execution_latency_le_{bound}"), &labels, count);
+        }
+    }
+
+    fn topic(&mut self, topic: &TopicMetrics, by_topic: bool) {
+        let labels = || -> Labels {
+            let namespace = TopicName::parse(&topic.topic).map(|name| ("namespace", name.namespace_str().to_owned()));
+            namespace.into_iter().chain(by_topic.then(|| ("topic", topic.topic.clone()))).collect()
+        };
+        if let Some(counts) = topic.transactions {
+            let labels = labels();
+            self.add("tb_active_total", &labels, counts.open);
+            self.add("tb_committed_total", &labels, counts.committed);
+            self.add("tb_aborted_total", &labels, counts.aborted);
+        }
+        for subscription in &topic.subscription_metrics {
+            let Some((committed, aborted)) = subscription.transactions else { continue };
+            let mut labels = labels();
+            labels.extend(by_topic.then(|| ("subscription", subscription.subscription.clone())));
+            labels.push(("status", "succeed".to_owned()));
+            self.add("tp_committed_count_total", &labels, committed);
+            self.add("tp_aborted_count_total", &labels, aborted);
+        }
+    }
+}
+
+impl Page {
+    /// Without `by_topic` there is one sum for each namespace.
+    pub(super) fn transactions(
+        &mut self,
+        coordinators: &BTreeMap<u64, CoordinatorStats>,
+        topics: &[TopicMetrics],
+        by_topic: bool,
+    ) {
+        let mut sums = Sums::default();
+        coordinators.iter().for_each(|(id, stats)| sums.coordinator(*id, stats));
+        topics.iter().for_each(|topic| sums.topic(topic, by_topic));
+        for (name, series) in sums.0 {
+            self.family(&name, if name.starts_with("pulsar_txn_tp_") { "counter" } else { "gauge" });
+            for (labels, value) in series {
+                let labels: Vec<(&str, &str)> = labels.iter().map(|(label, text)| (*label, text.as_str())).collect();
+                self.value(&name, &labels, value.into());
+            }
+        }
+    }
+}

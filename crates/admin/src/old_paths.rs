@@ -1,0 +1,108 @@
+//! Paths of the first admin REST, whose namespaces lie in a cluster: `tenant/cluster/namespace`.
+//!
+//! They are translated here, once, into those of today; no other module knows them. Cluster and namespace become one part of the
+//! path, with the slash between them escaped, so that names with a cluster come out of the same routes as all others.
+
+use axum::extract::Request;
+use axum::http::Uri;
+
+use crate::elsewhere::AskedFor;
+
+/// Old path, and the path of today. `{}` is one part, `*` at the end whatever follows. The first that fits counts.
+const PATHS: &[(&str, &str)] = &[
+    ("/admin/brokers*", "/admin/v2/brokers*"),
+    ("/admin/broker-stats/destinations", "/admin/v2/broker-stats/topics"),
+    ("/admin/broker-stats*", "/admin/v2/broker-stats*"),
+    ("/admin/clusters*", "/admin/v2/clusters*"),
+    ("/admin/properties*", "/admin/v2/tenants*"),
+    ("/admin/functions*", "/admin/v2/functions*"),
+    ("/admin/namespaces/{}", "/admin/v2/namespaces/{}"),
+    ("/admin/namespaces/{}/antiAffinity/{}", "/admin/v2/namespaces/{}/antiAffinity/{}"),
+    ("/admin/namespaces/{}/{}/{}/destinations", "/admin/v2/namespaces/{}/{}%2F{}/topics"),
+    ("/admin/namespaces/{}/{}/{}/policy", "/admin/v2/namespaces/{}/{}%2F{}"),
+    ("/admin/namespaces/{}/{}/{}*", "/admin/v2/namespaces/{}/{}%2F{}*"),
+    ("/admin/persistent/{}/{}/{}*", "/admin/v2/persistent/{}/{}%2F{}*"),
+    ("/admin/non-persistent/{}/{}/{}*", "/admin/v2/non-persistent/{}/{}%2F{}*"),
+    ("/admin/schemas/{}/{}/{}*", "/admin/v2/schemas/{}/{}%2F{}*"),
+    ("/admin/resource-quotas/{}/{}/{}*", "/admin/v2/resource-quotas/{}/{}%2F{}*"),
+    ("/lookup/v2/destination/{}/{}/{}/{}*", "/lookup/v2/topic/{}/{}/{}%2F{}*"),
+];
+
+/// Gives a request the path of today, if it has an old one. What was asked for stays in it as [`AskedFor`].
+pub(crate) fn renew(mut request: Request) -> Request {
+    let Some(mut path_and_query) =
+        PATHS.iter().find_map(|(old, new)| Some(fill(new, &fit(old, request.uri().path())?)))
+    else {
+        return request;
+    };
+    if let Some(query) = request.uri().query() {
+        path_and_query = format!("{path_and_query}?{query}");
+    }
+    let mut parts = request.uri().clone().into_parts();
+    // Made of parts of a valid path, so it is one.
+    parts.path_and_query = path_and_query.parse().ok();
+    if let Ok(uri) = Uri::from_parts(parts) {
+        let asked = std::mem::replace(request.uri_mut(), uri);
+        request.extensions_mut().insert(AskedFor(asked));
+    }
+    request
+}
+
+/// What stands in the path for each `{}` of the pattern, and for its `*`. `None`: it does not fit.
+fn fit<'p>(pattern: &str, path: &'p str) -> Option<Vec<&'p str>> {
+    let (pattern, is_open) = pattern.strip_suffix('*').map_or((pattern, false), |pattern| (pattern, true));
+    let mut between = pattern.split("{}");
+    let mut rest = path.strip_prefix(between.next()?)?;
+    let mut found = Vec::new();
+    for text in between {
+        let (part, after) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        if part.is_empty() {
+            return None;
+        }
+        found.push(part);
+        rest = after.strip_prefix(text)?;
+    }
+    if is_open {
+        found.push(rest);
+    }
+    let ends_here = rest.is_empty() || is_open && rest.starts_with('/');
+    ends_here.then_some(found)
+}
+
+fn fill(pattern: &str, found: &[&str]) -> String {
+    let texts = pattern.trim_end_matches('*').split("{}");
+    let mut found = found.iter().copied();
+    texts.flat_map(|text| [text, found.next().unwrap_or_default()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Body;
+
+    use super::*;
+
+    #[test]
+    fn old_paths_lead_where_todays_do() {
+        for (old, today) in [
+            ("/admin/properties", "/admin/v2/tenants"),
+            ("/admin/properties/p?force=true", "/admin/v2/tenants/p?force=true"),
+            ("/admin/propertiesx", "/admin/propertiesx"),
+            ("/admin/namespaces/p", "/admin/v2/namespaces/p"),
+            ("/admin/namespaces/p/c", "/admin/namespaces/p/c"),
+            ("/admin/namespaces/p/c/n", "/admin/v2/namespaces/p/c%2Fn"),
+            ("/admin/namespaces/p/c/n/destinations", "/admin/v2/namespaces/p/c%2Fn/topics"),
+            ("/admin/namespaces/p/c/n/0x0_0x1/unload", "/admin/v2/namespaces/p/c%2Fn/0x0_0x1/unload"),
+            ("/admin/persistent/p/c/n", "/admin/v2/persistent/p/c%2Fn"),
+            ("/admin/persistent/p/c/n/a%2Fb/stats?x=1", "/admin/v2/persistent/p/c%2Fn/a%2Fb/stats?x=1"),
+            ("/admin/persistent/p//n/t", "/admin/persistent/p//n/t"),
+            ("/admin/broker-stats/destinations", "/admin/v2/broker-stats/topics"),
+            ("/lookup/v2/destination/persistent/p/c/n/t/bundle", "/lookup/v2/topic/persistent/p/c%2Fn/t/bundle"),
+            ("/admin/v2/persistent/p/n/t", "/admin/v2/persistent/p/n/t"),
+        ] {
+            let request = renew(Request::builder().uri(old).body(Body::empty()).unwrap());
+            assert_eq!(request.uri().to_string(), today);
+            let asked = request.extensions().get::<AskedFor>().map(|AskedFor(uri)| uri.to_string());
+            assert_eq!(asked.as_deref(), (old != today).then_some(old));
+        }
+    }
+}

@@ -1,0 +1,269 @@
+//! Messages that are published by a request: `POST /topics/…`. Each request is a producer for as long as it takes.
+
+mod values;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use access::{Caller, Right, TopicOperation};
+use axum::Extension;
+use axum::extract::State;
+use axum::http::StatusCode;
+use broker::door::{
+    NewProducer, Outbox, Outgoing, Peer, Position, ProducerHandle, Publish, REST_PRODUCER, SchemaType, TopicName,
+    since_start,
+};
+use bytes::Bytes;
+use futures_util::future::OptionFuture;
+use prost::Message as _;
+use pulsar_proto::PayloadBlock;
+use pulsar_proto::proto::{KeyValue, MessageMetadata};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use self::values::Encoding;
+use crate::path::{Found, find_elsewhere};
+use crate::reply::{self, Answer, Refusal};
+use crate::request::{Body, whole_number};
+use crate::rights::{Routes, post};
+use crate::{Admin, absent};
+
+/// Together they bound what a small body may grow to: each message has the name.
+const MAX_MESSAGES: usize = 10_000;
+const MAX_NAME_BYTES: usize = 256;
+
+/// Clients wait as long for a receipt.
+const RECEIPT_TIME: Duration = Duration::from_secs(30);
+
+/// Below `/topics`.
+pub(crate) fn routes() -> Routes {
+    let (topic, right) = ("/{domain}/{tenant}/{namespace}/{topic}", Right::Topic(TopicOperation::Produce));
+    Routes::new()
+        .route(topic, post(right, produce))
+        .route(&format!("{topic}/partitions/{{number}}"), post(right, produce))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Order {
+    schema_version: Option<i64>,
+    key_schema: Option<String>,
+    value_schema: Option<String>,
+    producer_name: Option<String>,
+    messages: Vec<Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Message {
+    payload: String,
+    key: Option<String>,
+    properties: Option<BTreeMap<String, String>>,
+    event_time: Option<Value>,
+    sequence_id: Option<u64>,
+    replication_clusters: Option<Vec<String>>,
+    disable_replication: Option<bool>,
+    deliver_at: Option<i64>,
+    deliver_after_ms: Option<i64>,
+}
+
+/// Of one message.
+type Outcome = Result<Position, Arc<str>>;
+
+/// The original's code for every message that has failed.
+const FAILED: u8 = 2;
+
+async fn produce(
+    State(admin): State<Admin>,
+    found: Found,
+    caller: Option<Extension<Caller>>,
+    client: Option<Extension<http_port::Client>>,
+    body: Body,
+) -> Answer {
+    let bad = |reason: String| Refusal::new(StatusCode::BAD_REQUEST, reason);
+    let order: Order = body.parse()?.ok_or_else(|| bad(r#"expected {"messages":[{"payload":"…"}]}"#.to_owned()))?;
+    let name = order.producer_name.filter(|name| !name.is_empty()).unwrap_or_else(|| "RestProducer".to_owned());
+    if order.messages.len() > MAX_MESSAGES || name.len() > MAX_NAME_BYTES {
+        return Err(bad(format!(
+            "expected at most {MAX_MESSAGES} messages, and a producerName of {MAX_NAME_BYTES} bytes"
+        )));
+    }
+    let topic = choose(&admin, &found).await?;
+    if admin.broker.effective_policies(&topic).await?.encryption_required {
+        return Err(Refusal::precondition("the topic takes encrypted messages only"));
+    }
+    let schema = match order.schema_version.filter(|version| *version >= 0) {
+        Some(version) => {
+            let found = admin.broker.schema(&topic, Some(version)).await?;
+            found.ok_or_else(|| Refusal::not_found(format!("the topic has no schema of version {version}")))?.schema
+        }
+        None => values::schema(order.key_schema.as_deref(), order.value_schema.as_deref()).map_err(bad)?,
+    };
+    // All are looked at before anything is stored, their schema included.
+    let encoding = Encoding::of(&schema).map_err(bad)?;
+    let mut messages: Vec<Built> = Vec::with_capacity(order.messages.len());
+    for (index, message) in order.messages.into_iter().enumerate() {
+        let next_id = messages.last().map_or(0, |(before, _)| before.sequence_id + 1);
+        let built = build(message, &name, next_id, &encoding, admin.broker.config().max_message_bytes);
+        messages.push(built.map_err(|why| bad(format!("message {index}: {why}")))?);
+    }
+
+    let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
+    let peer = Peer {
+        address: caller.address().map(|address| format!("/{address}")).unwrap_or_default().into(),
+        client_version: None,
+        role: caller.original().or(caller.role()).map(Arc::from),
+    };
+    let outbox = admin.broker.new_outbox();
+    let schema = Some(schema).filter(|schema| schema.kind != SchemaType::None);
+    let request = NewProducer { schema, peer, ..new_producer(topic.clone(), Arc::clone(&outbox)) };
+    let (producer, created) = admin.broker.create_producer(request).await?;
+    // Under a rate it can take long, and who has given up sends it all again. No order matters.
+    let outcomes = tokio::select! {
+        outcomes = send(&producer, &outbox, messages, created.schema_version) => outcomes,
+        Some(()) = OptionFuture::from(client.map(|Extension(client)| client.hangs_up())) => Vec::new(),
+    };
+
+    let (partition, version) = (topic.partition_index().map_or(-1, i64::from), created.schema_version.unwrap_or(-1));
+    let told = |outcome: &Outcome| match outcome {
+        Ok(at) => json!({ "messageId": format!("{at}:{partition}"), "errorCode": 0, "schemaVersion": version }),
+        Err(why) => json!({ "errorMsg": &**why, "errorCode": FAILED, "schemaVersion": version }),
+    };
+    let results: Vec<Value> = outcomes.iter().map(told).collect();
+    reply::json(json!({ "messagePublishResults": results, "schemaVersion": version }))
+}
+
+/// One without a name or a schema, beside any others.
+pub(crate) fn new_producer(topic: TopicName, outbox: Arc<Outbox>) -> NewProducer {
+    NewProducer {
+        topic,
+        producer_id: 0,
+        name: None,
+        epoch: 0,
+        user_provided_name: false,
+        access_mode: Default::default(),
+        topic_epoch: None,
+        encrypted: false,
+        metadata: BTreeMap::new(),
+        schema: None,
+        initial_subscription: None,
+        supports_partial_producer: false,
+        queued: None,
+        peer: Peer::default(),
+        outbox,
+    }
+}
+
+/// Where the messages go. Requests that name no partition take turns among those of this broker.
+async fn choose(admin: &Admin, found: &Found) -> Result<TopicName, Refusal> {
+    let topic = found.topic()?;
+    absent::check_exists(admin, &topic).await?;
+    let count = admin.broker.partitioned_metadata(&topic).await?.map_or(0, |stored| stored.partitions);
+    let chosen = match found.param("number") {
+        Some(number) => match number.parse().ok().filter(|index| *index < count) {
+            Some(index) => topic.partition(index),
+            None => return Err(Refusal::not_found(format!("{topic} has {count} partitions, and none is `{number}`"))),
+        },
+        None if count == 0 => topic,
+        None => {
+            let first = admin.inner.produced.fetch_add(1, Ordering::Relaxed) % count;
+            for partition in (first..count).chain(0..first).map(|index| topic.partition(index)) {
+                if admin.broker.lookup(&partition).await?.local {
+                    return Ok(partition);
+                }
+            }
+            topic.partition(first)
+        }
+    };
+    find_elsewhere(admin, &chosen).await?;
+    Ok(chosen)
+}
+
+/// With its payload.
+type Built = (MessageMetadata, Vec<u8>);
+
+/// `next_id`: the lowest sequence id that it may have.
+fn build(message: Value, producer: &str, next_id: u64, encoding: &Encoding, max_bytes: usize) -> Result<Built, String> {
+    let message: Message = serde_json::from_value(message).map_err(|error| error.to_string())?;
+    let (key, payload) = encoding.encode(message.key, &message.payload)?;
+    let event_time = message.event_time.filter(|time| time != "").map(|time| {
+        whole_number(&time)
+            .and_then(|ms| u64::try_from(ms).ok())
+            .ok_or("expected an eventTime in milliseconds since 1970")
+    });
+    let sequence_id = message.sequence_id.unwrap_or(0).max(next_id);
+    i64::try_from(sequence_id).map_err(|_| "expected a sequenceId of 63 bits")?;
+    let now_ms = now_ms();
+    let delayed = message.deliver_after_ms.filter(|ms| *ms > 0).map(|ms| ms.saturating_add_unsigned(now_ms));
+    let metadata = MessageMetadata {
+        producer_name: format!("{REST_PRODUCER}{producer}"),
+        sequence_id,
+        publish_time: now_ms,
+        properties: message.properties.into_iter().flatten().map(|(key, value)| KeyValue { key, value }).collect(),
+        partition_key_b64_encoded: key.as_ref().map(|_| encoding.has_typed_keys()),
+        partition_key: key,
+        replicate_to: match message.disable_replication {
+            Some(true) => vec!["__local__".to_owned()],
+            Some(false) | None => message.replication_clusters.unwrap_or_default(),
+        },
+        uncompressed_size: u32::try_from(payload.len()).ok(),
+        event_time: event_time.transpose()?,
+        deliver_at_time: message.deliver_at.filter(|ms| *ms > 0).or(delayed),
+        ..Default::default()
+    };
+    if metadata.encoded_len() + payload.len() > max_bytes {
+        return Err(format!("it is larger than {max_bytes} bytes (maxMessageSize)"));
+    }
+    Ok((metadata, payload))
+}
+
+/// The first message goes alone: with its receipt the topic's rates are known. Under one, so do all others.
+async fn send(producer: &ProducerHandle, outbox: &Outbox, messages: Vec<Built>, version: Option<i64>) -> Vec<Outcome> {
+    let count = messages.len();
+    let version = version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes()));
+    let (mut outcomes, mut heard, mut rates) = (Vec::with_capacity(count), Vec::new(), Arc::from([]));
+    'sending: for (index, (metadata, payload)) in messages.into_iter().enumerate() {
+        let block = PayloadBlock::build(&MessageMetadata { schema_version: version.clone(), ..metadata }, &payload);
+        let bytes = block.bytes().len() as u64;
+        producer.send(Publish {
+            sequence_id: metadata.sequence_id,
+            highest_sequence_id: None,
+            messages: 1,
+            payload_crc: block.verify().expect("its checksum was just made"),
+            payload: block.into_bytes(),
+            is_chunk: false,
+            is_transactional: false,
+        });
+        let waits = index == 0 || index + 1 == count || !<[_]>::is_empty(&rates);
+        while waits && outcomes.len() <= index {
+            if tokio::time::timeout(RECEIPT_TIME, outbox.ready()).await.is_err() {
+                break 'sending;
+            }
+            outbox.take(&mut heard);
+            outbox.written(heard.iter().map(Outgoing::weight).sum());
+            for outgoing in heard.drain(..) {
+                match outgoing {
+                    Outgoing::Receipt { position, .. } => outcomes.push(Ok(position)),
+                    Outgoing::SendError { message, .. } => outcomes.push(Err(message)),
+                    Outgoing::Limits { limits, .. } => rates = limits,
+                    Outgoing::CloseProducer { .. } => break 'sending,
+                    // For consumers.
+                    _ => {}
+                }
+            }
+        }
+        let now = since_start();
+        if let Some(until) = rates.iter().map(|rate| rate.charge(now, 0, 1, bytes)).max().filter(|until| *until > now) {
+            tokio::time::sleep(until - now).await;
+        }
+    }
+    outcomes.resize(count, Err("no receipt has come: the message may be stored or not".into()));
+    outcomes
+}
+
+#[expect(clippy::disallowed_methods, reason = "the door reads the clock")]
+pub(crate) fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}

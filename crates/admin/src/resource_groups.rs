@@ -1,0 +1,89 @@
+//! Resource groups, and which one a namespace is in.
+
+use access::{Access, PolicyName, Right};
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use broker::BrokerErrorKind as Kind;
+use broker::door::{Policies, ResourceGroup};
+use serde_json::json;
+
+use crate::reply::{self, Answer, Refusal, Say};
+use crate::request::Body;
+use crate::rights::{Routes, get, post};
+use crate::{Admin, path, policies};
+
+const NO_GROUP: &str = "ResourceGroup does not exist";
+const MEMBER: &str = "resource_group_name";
+
+pub(crate) fn routes() -> Routes {
+    use Right::SuperUser;
+    Routes::new()
+        .route("/", get(SuperUser, list))
+        .route("/{group}", get(SuperUser, read).put(SuperUser, write).delete(SuperUser, remove))
+}
+
+/// Below `/namespaces`.
+pub(crate) fn of_namespaces() -> Routes {
+    let change = Right::NamespacePolicy(PolicyName::ResourceGroup, Access::Write);
+    let look = Right::NamespacePolicy(PolicyName::ResourceGroup, Access::Read);
+    Routes::new()
+        .route("/{tenant}/{namespace}/resourcegroup", get(look, group_of).delete(change, leave))
+        .route("/{tenant}/{namespace}/resourcegroup/{group}", post(change, join))
+}
+
+async fn list(State(admin): State<Admin>) -> Answer {
+    reply::json(admin.broker.resource_groups().await?)
+}
+
+async fn read(State(admin): State<Admin>, Path(group): Path<String>) -> Answer {
+    match admin.broker.resource_group(&group).await? {
+        Some(group) => reply::json(group),
+        None => Err(Refusal::not_found(NO_GROUP)),
+    }
+}
+
+async fn write(State(admin): State<Admin>, Path(group): Path<String>, body: Body) -> Answer {
+    let Some(given) = body.parse::<ResourceGroup>()? else {
+        return Err(Refusal::new(StatusCode::BAD_REQUEST, "The request entity cannot be empty."));
+    };
+    admin.broker.set_resource_group(&group, given).await?;
+    reply::done()
+}
+
+async fn remove(State(admin): State<Admin>, Path(group): Path<String>) -> Answer {
+    let deleted = admin.broker.delete_resource_group(&group).await;
+    let deleted = deleted.say(Kind::NotFound, StatusCode::NOT_FOUND, NO_GROUP);
+    deleted.say(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, "ResourceGroup is in use")?;
+    reply::done()
+}
+
+async fn group_of(State(admin): State<Admin>, Path((tenant, namespace)): Path<(String, String)>) -> Answer {
+    match policies::of(&admin, &tenant, &namespace).await?.rest.get(MEMBER).filter(|group| !group.is_null()) {
+        Some(group) => reply::json(group),
+        None => reply::nothing(),
+    }
+}
+
+async fn join(State(admin): State<Admin>, Path((tenant, namespace, group)): Path<(String, String, String)>) -> Answer {
+    if admin.broker.resource_group(&group).await?.is_none() {
+        return Err(Refusal::precondition(NO_GROUP));
+    }
+    change(&admin, &tenant, &namespace, Some(&group)).await
+}
+
+async fn leave(State(admin): State<Admin>, Path((tenant, namespace)): Path<(String, String)>) -> Answer {
+    change(&admin, &tenant, &namespace, None).await
+}
+
+async fn change(admin: &Admin, tenant: &str, namespace: &str, group: Option<&str>) -> Answer {
+    let change = |policies: &mut Policies| {
+        match group {
+            Some(group) => _ = policies.rest.insert(MEMBER.to_owned(), json!(group)),
+            None => _ = policies.rest.remove(MEMBER),
+        }
+        Ok::<(), Refusal>(())
+    };
+    let changed = admin.broker.update_namespace(&path::namespace(tenant, namespace)?, change).await;
+    changed.say(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    reply::done()
+}

@@ -1,0 +1,259 @@
+//! Routes, each with the right that it takes. There is no other way to make one, so none is without.
+
+use std::sync::Arc;
+
+use access::{Caller, Denied, Right, TenantOperation};
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::handler::Handler;
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use axum::routing::MethodRouter;
+use broker::door::{Domain, NotLetIn, Object};
+use futures_util::future::BoxFuture;
+
+use crate::Admin;
+use crate::path::Found;
+use crate::reply::Refusal;
+
+/// A method of a path, what it takes, and who answers.
+#[derive(Clone)]
+pub(crate) struct Declared {
+    /// `*`: all of them.
+    pub method: &'static str,
+    pub path: String,
+    pub right: Right,
+    /// Of the topic that the path names.
+    domain: Option<Domain>,
+    handler: Erased,
+}
+
+/// Everything that is served below some path. A plain list: routers that are nested copy all their routes for each level, at each start.
+#[derive(Default)]
+pub(crate) struct Routes(Vec<Declared>);
+
+/// What is served at one path.
+#[derive(Default)]
+pub(crate) struct Endpoint(Vec<(&'static str, Right, Erased)>);
+
+macro_rules! methods {
+    ($($method:ident $name:literal)*) => {$(
+        pub(crate) fn $method<T: 'static>(right: Right, handler: impl Handler<T, Admin>) -> Endpoint {
+            Endpoint::default().$method(right, handler)
+        }
+    )*
+
+        impl Endpoint {$(
+            pub(crate) fn $method<T: 'static>(mut self, right: Right, handler: impl Handler<T, Admin>) -> Endpoint {
+                self.0.push(($name, right, erased(handler)));
+                self
+            }
+        )*}
+
+        impl Declared {
+            fn add_to(self, methods: MethodRouter<Admin>) -> MethodRouter<Admin> {
+                let handler = guarded(self.right, self.domain, self.handler);
+                match self.method {
+                    $($name => methods.$method(handler),)*
+                    _ => methods.merge(axum::routing::any(handler)),
+                }
+            }
+        }
+    };
+}
+
+methods! { get "GET" post "POST" put "PUT" delete "DELETE" }
+
+/// Whatever the method.
+pub(crate) fn any<T: 'static>(right: Right, handler: impl Handler<T, Admin>) -> Endpoint {
+    Endpoint(vec![("*", right, erased(handler))])
+}
+
+impl Routes {
+    pub(crate) fn new() -> Routes {
+        Routes::default()
+    }
+
+    pub(crate) fn route(mut self, path: &str, endpoint: Endpoint) -> Routes {
+        let declare =
+            |(method, right, handler)| Declared { method, path: path.to_owned(), right, domain: None, handler };
+        self.0.extend(endpoint.0.into_iter().map(declare));
+        self
+    }
+
+    pub(crate) fn merge(mut self, other: Routes) -> Routes {
+        self.0.extend(other.0);
+        self
+    }
+
+    pub(crate) fn nest(self, path: &str, mut other: Routes) -> Routes {
+        for one in &mut other.0 {
+            one.path = [path, if one.path == "/" { "" } else { &one.path }].concat();
+        }
+        self.merge(other)
+    }
+
+    /// The topics of these paths are of that domain.
+    pub(crate) fn of(mut self, domain: Domain) -> Routes {
+        self.0.iter_mut().for_each(|one| one.domain = Some(domain));
+        self
+    }
+
+    #[cfg(test)]
+    pub(crate) fn declared(self) -> Vec<Declared> {
+        self.0
+    }
+
+    pub(crate) fn into_router(self) -> Router<Admin> {
+        self.0.chunk_by(|one, next| one.path == next.path).fold(Router::new(), |router, all| {
+            let methods = all.iter().cloned().fold(MethodRouter::new(), |methods, one| one.add_to(methods));
+            router.route(&all[0].path, methods)
+        })
+    }
+}
+
+/// One type for all handlers, so that the guard and the router's machinery are compiled once and not for each of hundreds.
+type Erased = Arc<dyn Fn(Request, Admin) -> BoxFuture<'static, Response> + Send + Sync>;
+
+fn erased<T: 'static>(handler: impl Handler<T, Admin>) -> Erased {
+    Arc::new(move |request, admin| Box::pin(handler.clone().call(request, admin)))
+}
+
+/// The same for those who have the right. Nothing of the request is looked at before, but for the names in its path.
+fn guarded(
+    right: Right,
+    domain: Option<Domain>,
+    handler: Erased,
+) -> impl Fn(State<Admin>, Request) -> BoxFuture<'static, Response> + Clone + Send + Sync + 'static {
+    move |State(admin), mut request: Request| {
+        if let Some(domain) = domain {
+            request.extensions_mut().insert(domain);
+        }
+        let handler = handler.clone();
+        Box::pin(async move {
+            if !admin.broker.asks_for_rights() || right == Right::Public {
+                return handler(request, admin).await;
+            }
+            let (mut parts, body) = request.into_parts();
+            match check(&admin, right, &mut parts).await {
+                Ok(()) => handler(Request::from_parts(parts, body), admin).await,
+                Err(refusal) => refusal.into_response(),
+            }
+        })
+    }
+}
+
+async fn check(admin: &Admin, right: Right, parts: &mut Parts) -> Result<(), Refusal> {
+    // A door that has not said who asks lets nobody in.
+    let caller = parts.extensions.get::<Caller>().cloned().unwrap_or_default();
+    let found = Found::read(parts, admin).await?;
+    let (topic, namespace, tenant, subscription);
+    let object = match right {
+        Right::Public
+        | Right::Open
+        | Right::SuperUser
+        | Right::Broker(_)
+        | Right::Tenant(TenantOperation::ListTenants) => Object::Cluster,
+        Right::TenantAdmin | Right::Tenant(_) => {
+            tenant = found.tenant()?;
+            Object::Tenant(&tenant)
+        }
+        Right::Namespace(_) | Right::NamespacePolicy(..) => {
+            namespace = found.namespace()?;
+            Object::Namespace(&namespace)
+        }
+        Right::Topic(_) | Right::TopicPolicy(..) => {
+            topic = found.topic()?;
+            subscription = found.subscription();
+            match &subscription {
+                Some(subscription) => Object::Subscription(&topic, subscription),
+                None => Object::Topic(&topic),
+            }
+        }
+    };
+    require(admin, &caller, right, object).await
+}
+
+/// For handlers, too, that reach more than their path names, such as each subscription of a topic.
+pub(crate) async fn require(admin: &Admin, caller: &Caller, right: Right, object: Object<'_>) -> Result<(), Refusal> {
+    match admin.broker.may(caller, right, object).await {
+        Ok(()) => Ok(()),
+        Err(NotLetIn::Undecided(error)) => Err(error.into()),
+        Err(NotLetIn::Denied(denied)) => {
+            admin.broker.note_refusal(caller, right, object, &denied);
+            Err(refusal(admin, caller, right, object, &denied))
+        }
+    }
+}
+
+/// The original's codes and words, which its clients show.
+fn refusal(admin: &Admin, caller: &Caller, right: Right, object: Object<'_>, denied: &Denied) -> Refusal {
+    let status = match right {
+        Right::Namespace(_) | Right::NamespacePolicy(..) | Right::TopicPolicy(..) => StatusCode::FORBIDDEN,
+        Right::Public
+        | Right::Open
+        | Right::SuperUser
+        | Right::Broker(_)
+        | Right::TenantAdmin
+        | Right::Tenant(_)
+        | Right::Topic(_) => StatusCode::UNAUTHORIZED,
+    };
+    let about_tenants = matches!(
+        right,
+        Right::Tenant(TenantOperation::GetTenant | TenantOperation::UpdateTenant | TenantOperation::DeleteTenant)
+    );
+    match denied {
+        Denied::NoRole => return Refusal::new(status, "Need to authenticate to perform the request"),
+        // Who asks for tenants themselves does not hear which there are.
+        Denied::NoTenant if !about_tenants => return Refusal::not_found("Tenant does not exist"),
+        Denied::NoTenant | Denied::NoRight { .. } | Denied::Prefix { .. } => {}
+    }
+    let name = match object {
+        Object::Cluster => admin.broker.config().broker_id.clone(),
+        Object::Tenant(name) => name.to_owned(),
+        Object::Namespace(name) => name.to_string(),
+        Object::Topic(name) | Object::Subscription(name, _) => name.to_string(),
+    };
+    let who = || {
+        let (original, role) = (caller.original().unwrap_or("null"), caller.role().unwrap_or("null"));
+        format!("originalPrincipal [{original}] and clientAppId [{role}]")
+    };
+    let reason = match right {
+        Right::Public | Right::Open | Right::SuperUser => "This operation requires super-user access".to_owned(),
+        Right::TenantAdmin => "Don't have permission to administrate resources on this tenant".to_owned(),
+        Right::Broker(operation) => {
+            let operation = operation.name();
+            format!(
+                "Unauthorized to validateBrokerOperation for {} about operation [{operation}] on broker [{name}]",
+                who()
+            )
+        }
+        Right::Tenant(operation) => {
+            let operation = operation.name();
+            format!(
+                "Unauthorized to validateTenantOperation for {} about operation [{operation}] on tenant [{name}]",
+                who()
+            )
+        }
+        Right::Namespace(operation) => {
+            let operation = operation.name();
+            format!("Unauthorized to validateNamespaceOperation for operation [{operation}] on namespace [{name}]")
+        }
+        Right::NamespacePolicy(policy, access) => format!(
+            "Unauthorized to validateNamespacePolicyOperation for operation [{}] on namespace [{name}] on policy [{}]",
+            access.name(),
+            policy.name()
+        ),
+        Right::Topic(operation) => {
+            let operation = operation.name();
+            format!("Unauthorized to validateTopicOperation for operation [{operation}] on topic [{name}]")
+        }
+        Right::TopicPolicy(policy, access) => format!(
+            "Unauthorized to validateTopicPolicyOperation for operation [{}] on topic [{name}] on policy [{}]",
+            access.name(),
+            policy.name()
+        ),
+    };
+    Refusal::new(status, reason)
+}

@@ -1,0 +1,125 @@
+//! Who may send requests at all. The answers are those of the original, version 4.0.1.
+
+use access::Caller;
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::{Extension, Router, middleware, routing};
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use broker::BrokerConfig;
+use identity::{Authenticator, ProxySettings, TokenSettings};
+use ring::hmac;
+use tower::ServiceExt;
+
+use super::stage::on_stage;
+use crate::authentication::find_out_who;
+use crate::{Authentication, Settings, service};
+
+const SECRET: &str = "a secret of thirty-two bytes, ok";
+
+/// `user` and `proxy` have the password `secret`.
+fn guarded(anonymous: Option<&str>, guards_metrics: bool) -> Settings {
+    let class = |name| format!("org.apache.pulsar.broker.authentication.AuthenticationProvider{name}");
+    let settings = identity::Settings {
+        providers: vec![class("Token"), class("Basic")],
+        token: TokenSettings { secret_key: format!("data:,{SECRET}"), ..Default::default() },
+        basic: "data:,user:abNANd1rDfiNc\nproxy:abNANd1rDfiNc".to_owned(),
+        proxies: ProxySettings { roles: vec!["proxy".into()], are_checked: true, ..Default::default() },
+        anonymous: anonymous.map(str::to_owned),
+        ..Default::default()
+    };
+    let authenticator = Authenticator::new(&settings).unwrap();
+    Settings { authentication: Some(Authentication { authenticator, guards_metrics }), ..Settings::default() }
+}
+
+fn token(role: &str) -> String {
+    let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
+    let claims = format!(r#"{{"sub":"{role}"}}"#);
+    let signed = format!("{}.{}", encode(br#"{"alg":"HS256"}"#), encode(claims.as_bytes()));
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes()), signed.as_bytes());
+    format!("{signed}.{}", encode(signature.as_ref()))
+}
+
+fn request(path: &str, headers: &[(&str, &str)]) -> Request {
+    let with = |request: axum::http::request::Builder, (name, value): &(&str, &str)| request.header(*name, *value);
+    headers.iter().fold(Request::builder().uri(path), with).body(Body::empty()).unwrap()
+}
+
+/// What others are told of a caller.
+async fn show(Extension(caller): Extension<Caller>) -> String {
+    format!("{} {}", caller.role().unwrap_or("-"), caller.original().unwrap_or("-"))
+}
+
+#[test]
+fn who_a_request_is_from() {
+    let bearer = |token: &str| format!("Bearer {token}");
+    let basic = |credentials: &str| format!("Basic {}", STANDARD.encode(credentials));
+    let (reader, user) = (bearer(&token("reader")), basic("user:secret"));
+    let (proxy, wrong) = (basic("proxy:secret"), basic("user:wrong"));
+    let (by, method, original) = ("Authorization", "X-Pulsar-Auth-Method-Name", "X-Original-Principal");
+    let nobody = "-";
+    for (anonymous, headers, expected) in [
+        (None, vec![(by, reader.as_str())], "reader -"),
+        (None, vec![(by, &reader), (method, "token")], "reader -"),
+        (None, vec![(by, &user)], "user -"),
+        (None, vec![(by, &user), (method, "basic")], "user -"),
+        (None, vec![(by, &user), (method, "token")], nobody),
+        (None, vec![(by, &user), (method, "sasl")], nobody),
+        (None, vec![(by, &wrong)], nobody),
+        (None, vec![(by, "Bearer x.y.z")], nobody),
+        (None, vec![(by, "Bearer")], nobody),
+        (None, vec![(by, "Digest x")], nobody),
+        (None, vec![], nobody),
+        (None, vec![(by, &proxy), (original, "reader")], "proxy reader"),
+        (None, vec![(by, &proxy)], nobody),
+        (None, vec![(by, &proxy), (original, "proxy")], nobody),
+        (None, vec![(by, &user), (original, "admin")], nobody),
+        (None, vec![(by, &user), (original, "user")], "user user"),
+        (Some("guest"), vec![], "guest -"),
+        (Some("guest"), vec![(by, &wrong)], "guest -"),
+        (Some("guest"), vec![(by, &wrong), (method, "basic")], nobody),
+        (Some("guest"), vec![(by, &user)], "user -"),
+    ] {
+        on_stage(BrokerConfig::default(), guarded(anonymous, false), async |stage| {
+            let layer = middleware::from_fn_with_state(stage.admin.clone(), find_out_who);
+            let router: Router = Router::new().route("/", routing::get(show)).layer(layer);
+            let answer = router.oneshot(request("/", &headers)).await.unwrap();
+            let is_known = answer.status() == 200;
+            let body = to_bytes(answer.into_body(), 1 << 16).await.unwrap();
+            let body = String::from_utf8(body.to_vec()).unwrap();
+            if is_known {
+                assert_eq!(body, expected, "{headers:?}");
+            } else {
+                assert_eq!(expected, nobody, "{headers:?}");
+                assert!(body.contains("<title>Error 401 Authentication required</title>"), "{body}");
+            }
+        });
+    }
+}
+
+#[test]
+fn what_is_open_to_everybody() {
+    for guards_metrics in [false, true] {
+        on_stage(BrokerConfig::default(), guarded(None, guards_metrics), async |stage| {
+            for (path, is_open) in [
+                ("/status.html", true),
+                ("/metrics", !guards_metrics),
+                ("/metrics/", !guards_metrics),
+                ("/admin/v2/brokers/health", false),
+                ("/admin/v2/clusters", false),
+                ("/admin/v2/clusters/", false),
+                ("/admin/clusters", false),
+                ("/lookup/v2/topic/persistent/public/default/t", false),
+                ("/admin/v2/broker-stats/metrics", false),
+                ("//metrics", false),
+                ("/none", false),
+            ] {
+                let answer = service(stage.admin.clone()).oneshot(request(path, &[])).await.unwrap();
+                assert_eq!(answer.status() != 401, is_open, "{path}");
+                let answer = service(stage.admin.clone());
+                let headers = [("Authorization", &*format!("Bearer {}", token("reader")))];
+                assert_ne!(answer.oneshot(request(path, &headers)).await.unwrap().status(), 401, "{path}");
+            }
+        });
+    }
+}

@@ -1,0 +1,120 @@
+//! What operators say about where namespaces are, and packages. That brokers and bookies keep to it: `tests/e2e/test_placement.py`.
+
+use std::time::Duration;
+
+use broker::BrokerConfig;
+use metadata::{Expected, MetadataStore};
+
+use super::stage::{on_stage, on_two_stages};
+use crate::Settings;
+
+const NAMESPACE: &str = "/admin/v2/namespaces/public/n";
+
+#[test]
+fn policies_domains_and_groups_are_checked_and_kept() {
+    let table = r#"
+        PUT {c} {} => 200
+        POST {c}/failureDomains/d {"brokers":["a:1","b:1"]} => 204
+        POST {c}/failureDomains/e {"brokers":["b:1"]} => 409 reason: [b:1] already exists in d
+        POST {c}/failureDomains/d {"brokers":["a:1"]} => 204
+        POST {c}/failureDomains/d => 400
+        POST {c}/failureDomains/d%2Fe {} => 412
+        GET {c}/failureDomains => 200 {"d":{"brokers":["a:1"]}}
+        DELETE {c}/failureDomains/d => 200
+        DELETE {c}/failureDomains/d => 404
+        POST {i}/p {"namespaces":["t/.*"],"primary":["a)|(b"],{f}} => 400 reason: Invalid format of input policy data. policy: p; `a)|(b`*
+        POST {i}/p {"namespaces":["t/.*"],"primary":["a"]} => 400
+        POST {i}/p {"namespaces":["t/.*"],"primary":["a"],"secondary":null,{f}} => 204
+        GET {i}/brokers/a:1 => 200 {"brokerName":"a:1","namespaceRegex":["t/.*"],"policyName":"p","primary":true}
+        GET {i}/q => 404
+        DELETE {c} => 412 reason: Cluster not empty
+        DELETE {i}/p => 204
+        GET {i} => 200 {}
+        DELETE {c} => 204
+        POST {n}/antiAffinity Apart => 404
+        PUT {n} => 204
+        POST {n}/antiAffinity => 412
+        POST {n}/antiAffinity Apart => 204
+        POST {n}/persistence/bookieAffinity {"bookkeeperAffinityGroupPrimary":"fast"} => 204
+        PUT {n}/0x00000000_0x40000000/split => 204
+        GET {n}/antiAffinity => 200 Apart
+        GET {n}/persistence/bookieAffinity => 200 {"bookkeeperAffinityGroupPrimary":"fast"}
+        GET /admin/v2/namespaces/standalone/antiAffinity/apart?tenant=public => 200 ["public/n"]
+        DELETE {n}/antiAffinity => 204
+        GET /admin/namespaces/standalone/antiAffinity/apart?property=public => 200 []
+    "#;
+    let failover = r#""auto_failover_policy":{"policy_type":"min_available","parameters":{"min_limit":"1","usage_threshold":"80"}}"#;
+    let table = table.replace("{i}", "{c}/namespaceIsolationPolicies").replace("{c}", "/admin/v2/clusters/c");
+    let table = table.replace("{n}", NAMESPACE).replace("{f}", failover);
+    on_stage(BrokerConfig::default(), Settings::default(), async |stage| stage.check(&table).await);
+}
+
+#[test]
+fn a_bundle_is_split_by_its_owner() {
+    on_two_stages(async |one, two| {
+        let named = |table: &str| table.replace("{n}", NAMESPACE);
+        let table = r#"
+            PUT {n} {"bundles":{"numBundles":1}} => 204
+            GET /lookup/v2/topic/persistent/public/n/x => 200
+            PUT {n}/LARGEST/split?splitAlgorithmName=topic_count_equally_divide => 204
+            PUT {n}/LARGEST/split?splitAlgorithmName=specified_positions_divide [] => 412
+            PUT {n}/LARGEST/split?splitAlgorithmName=other => 412
+        "#;
+        one.check(&named(table)).await;
+        two.check(&named("PUT {n}/0x00000000_0xffffffff/split => 307")).await;
+        let table = r#"
+            PUT {n}/0x00000000_0xffffffff/split => 204
+            PUT {n}/0x00000000_0xffffffff/split => 412
+            PUT {n}/0x00000000_0x7fffffff/split?unload=true&splitAlgorithmName=specified_positions_divide [2,0,1,2,4000000000] => 204
+            PUT {n}/0x00000000_0x00000001/split => 204
+            GET {n}/bundles => 200 {"boundaries":["0x00000000","0x00000001","0x00000002","0x7fffffff","0xffffffff"],"numBundles":4}
+        "#;
+        one.check(&named(table)).await;
+        assert_eq!(one.admin.broker.owned_bundles(), ["public/n/0x7fffffff_0xffffffff"]);
+
+        // As when it hears late of a split by another broker.
+        let split =
+            r#"{"bundles":{"boundaries":["0x00000000","0x7fffffff","0xa0000000","0xffffffff"],"numBundles":3}}"#;
+        two.store.put("/admin/local-policies/public/n", split.into(), Expected::Any).await.unwrap();
+        let given_up = async {
+            while !one.admin.broker.owned_bundles().is_empty() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), given_up).await.unwrap();
+    });
+}
+
+#[test]
+fn packages_stay_until_they_or_their_namespaces_are_deleted() {
+    on_stage(BrokerConfig { packages: true, ..BrokerConfig::default() }, Settings::default(), async |stage| {
+        let all = "/admin/v3/packages/function/public/n";
+        let upload = async |name: &str, content: &str| {
+            let form = format!("--b\r\nContent-Disposition: form-data; name=file\r\n\r\n{content}\r\n--b--");
+            stage.ask(&format!("POST {all}/{name} @multipart/form-data;boundary=b {form}")).await.0
+        };
+        assert_eq!(upload("f/1", "one").await, 404);
+        stage.check(&format!("PUT {NAMESPACE} => 204")).await;
+        for (name, content, status) in
+            [("f/1", "one", 204), ("f/1", "two", 409), ("a%20b/1", "", 204), ("f/..", "", 412)]
+        {
+            assert_eq!(upload(name, content).await, status, "{name}");
+        }
+        let table = r#"
+            GET {p} => 200 ["a b","f"]
+            POST {p}/f/2 {} => 400
+            GET {p}/f => 200 ["1"]
+            PUT {p}/f/1/metadata {"description":"d"} => 204
+            GET {p}/f/1/metadata => 200 {"description":"d","createTime":*
+            GET {p}/f/1 => 200 one
+            GET {p}/a%20b/1 => 200
+            DELETE {p}/a%20b/1 => 204
+            GET {p} => 200 ["f"]
+            GET /admin/v3/packages/other/public/n => 412
+            DELETE {n} => 204
+            GET {p}/f/1 => 404
+        "#;
+        stage.check(&table.replace("{p}", all).replace("{n}", NAMESPACE)).await;
+        assert!(stage.store.children("/ledgers/00/0000").await.unwrap().is_empty());
+    });
+}

@@ -1,0 +1,88 @@
+//! Transactions as operators see them. What the original's client makes of the answers: `tests/e2e/java`.
+
+use access::{Authorization, Caller};
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use broker::door::{CoordinatorRequest, Participant, TenantInfo, TransactionOwner};
+use broker::{BrokerConfig, TransactionsConfig};
+use serde_json::{Value, json};
+use tower::ServiceExt;
+
+use super::stage::on_stage;
+use crate::Settings;
+use crate::transactions::ROOT;
+
+#[test]
+fn a_transaction_is_looked_at_and_aborted() {
+    let config =
+        BrokerConfig { transactions: Some(TransactionsConfig { max_active: None }), ..BrokerConfig::default() };
+    on_stage(config, Settings::default(), async |stage| {
+        let broker = &stage.admin.broker;
+        broker.connect_coordinator(0).await.unwrap();
+        let id = broker.ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 600_000, owner: None }).await.unwrap();
+        let participants = ["x", "never-made"].map(|name| Participant::Topic(name.into())).into();
+        let join = CoordinatorRequest::Join { id, caller: TransactionOwner::Anybody, participants };
+        broker.ask_coordinator(0, join).await.unwrap();
+        let table = r#"
+            GET {t}/transactionBufferStats/{x} => 404
+            PUT /admin/v2/persistent/{x} => 204
+            GET {t}/transactionBufferStats/{x} => 200
+            GET {t}/transactionBufferInternalStats/{x} => 404
+            GET {t}/pendingAckStats/{x}/s => 404
+            PUT /admin/v2/persistent/{x}/subscription/s => 204
+            GET {t}/pendingAckStats/{x}/s => 200
+            GET {t}/pendingAckInternalStats/{x}/s => 404
+            GET {t}/positionStatsInPendingAck/{x}/s/1/1 => 200 {"state":"PendingAckNotReady"}
+            GET {t}/coordinatorStats?coordinatorId=1 => 404 reason: there is no coordinator 1
+            GET {t}/coordinatorInternalStats/0?metadata=true => 200
+            GET {t}/slowTransactions/600000 => 200 {}
+            GET {t}/transactionMetadata/0/0 => 200
+            GET {t}/transactionMetadata/0/1 => 404
+            GET {t}/transactionMetadata/0/one => 400
+            POST {t}/abortTransaction/0/1 => 404
+            POST {t}/abortTransaction/0/0 => 204
+            GET {t}/transactionMetadata/0/0 => 404
+            POST {t}/transactionCoordinator/replicas 1 => 406
+            POST {t}/transactionCoordinator/replicas -1 => 406
+            POST {t}/transactionCoordinator/replicas => 400
+            POST {t}/transactionCoordinator/replicas 2 => 204
+            GET {t}/coordinatorStats?coordinatorId=1 => 200
+        "#;
+        stage.check(&table.replace("{t}", ROOT).replace("{x}", "public/default/x")).await;
+    });
+}
+
+#[test]
+fn of_a_transaction_everybody_sees_the_topics_that_he_has_rights_in() {
+    let config = BrokerConfig {
+        transactions: Some(TransactionsConfig { max_active: None }),
+        authorization: Some(Authorization { super_users: ["root".to_owned()].into(), wildcards: false }),
+        ..BrokerConfig::default()
+    };
+    on_stage(config, Settings::default(), async |stage| {
+        let broker = &stage.admin.broker;
+        let (admin_roles, allowed_clusters) = (Some(vec!["admin".to_owned()]), vec![broker.config().cluster.clone()]);
+        broker.create_tenant("t", TenantInfo { admin_roles, allowed_clusters, ..TenantInfo::default() }).await.unwrap();
+        broker.connect_coordinator(0).await.unwrap();
+        let begin = CoordinatorRequest::Begin { ttl_ms: 600_000, owner: Some("owner".into()) };
+        let id = broker.ask_coordinator(0, begin).await.unwrap();
+        let participants = ["t/n/x", "y"].map(|name| Participant::Topic(name.into())).into();
+        let join = CoordinatorRequest::Join { id, caller: TransactionOwner::Anybody, participants };
+        broker.ask_coordinator(0, join).await.unwrap();
+        for (role, expected) in [
+            ("root", json!(["owner", { "t/n/x": {}, "y": {} }])),
+            ("admin", json!([null, { "t/n/x": {} }])),
+            ("owner", json!(["owner", {}])),
+        ] {
+            let request = Request::get(format!("{ROOT}/transactionMetadata/0/0")).extension(Caller::new(
+                Some(role.into()),
+                None,
+                None,
+            ));
+            let router = crate::routes().into_router().with_state(stage.admin.clone());
+            let answer = router.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+            let shown: Value = serde_json::from_slice(&to_bytes(answer.into_body(), 1 << 20).await.unwrap()).unwrap();
+            assert_eq!(json!([shown["owner"], shown["producedPartitions"]]), expected, "{role}");
+        }
+    });
+}

@@ -1,0 +1,84 @@
+//! Backlog quotas of a topic, and what they and its retention must have to do with each other.
+
+use access::{Access, PolicyName, Right};
+use axum::extract::State;
+use broker::door::{Effective, RetentionPolicies, TopicPolicies};
+use serde_json::{Map, Value, json};
+
+use super::{Query, change, own};
+use crate::Admin;
+use crate::path::OwnTopic;
+use crate::policies::{QuotaQuery, is_within, parse_quota};
+use crate::reply::{self, Answer, Refusal};
+use crate::request::{Asked, Body};
+use crate::rights::{Routes, get, post};
+
+const FIELD: &str = "backLogQuotaMap";
+
+pub(super) fn routes() -> Routes {
+    let change = Right::TopicPolicy(PolicyName::Backlog, Access::Write);
+    Routes::new()
+        .route(
+            "/{tenant}/{namespace}/{topic}/backlogQuotaMap",
+            get(Right::TopicPolicy(PolicyName::Backlog, Access::Read), read),
+        )
+        .route("/{tenant}/{namespace}/{topic}/backlogQuota", post(change, set).delete(change, remove))
+}
+
+async fn read(State(admin): State<Admin>, OwnTopic(topic): OwnTopic, Asked(query): Asked<Query>) -> Answer {
+    let own = own(&admin, &topic, query.scope()).await?.remove(FIELD).unwrap_or_else(|| json!({}));
+    if query.applied() && own.as_object().is_none_or(Map::is_empty) {
+        let policies = admin.broker.effective_policies(&topic).await?;
+        return reply::json(
+            json!({ "destination_storage": policies.backlog_size, "message_age": policies.backlog_age }),
+        );
+    }
+    reply::json(own)
+}
+
+async fn set(
+    State(admin): State<Admin>,
+    OwnTopic(topic): OwnTopic,
+    Asked(query): Asked<Query>,
+    Asked(quota): Asked<QuotaQuery>,
+    body: Body,
+) -> Answer {
+    let value = json!(parse_quota(body)?);
+    let set = |fields: &mut Map<String, Value>| fields.entry(FIELD).or_insert_with(|| json!({}))[quota.name()] = value;
+    change(&admin, &topic, query.scope(), set).await
+}
+
+async fn remove(
+    State(admin): State<Admin>,
+    OwnTopic(topic): OwnTopic,
+    Asked(query): Asked<Query>,
+    Asked(quota): Asked<QuotaQuery>,
+) -> Answer {
+    let remove = |fields: &mut Map<String, Value>| {
+        if let Some(Value::Object(quotas)) = fields.get_mut(FIELD) {
+            quotas.remove(quota.name());
+        }
+    };
+    change(&admin, &topic, query.scope(), remove).await
+}
+
+/// What is retained has to be more than what may pile up.
+pub(super) fn check(old: &TopicPolicies, new: &TopicPolicies, in_force: &Effective) -> Result<(), Refusal> {
+    let none = RetentionPolicies::default();
+    let retention = new.retention_policies.as_ref().or(in_force.retention.as_ref()).unwrap_or(&none);
+    let quotas = [new.back_log_quota_map.destination_storage, new.back_log_quota_map.message_age];
+    if quotas.iter().flatten().all(|quota| is_within(quota, retention)) {
+        return Ok(());
+    }
+    if old.back_log_quota_map != new.back_log_quota_map {
+        return Err(Refusal::precondition(
+            "Backlog Quota exceeds configured retention quota for topic. Please increase retention quota and retry",
+        ));
+    }
+    if old.retention_policies != new.retention_policies {
+        return Err(Refusal::precondition(
+            "Retention Quota must exceed configured backlog quota for topic. Please increase retention quota and retry",
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,236 @@
+//! Policies of single topics: one endpoint for each, made from one table, as those of namespaces are.
+//!
+//! Nothing that no part of this version acts on is accepted. What Java brokers have set is shown, and can be removed.
+
+mod backlog;
+mod table;
+
+use access::{Access, PolicyName, Right};
+use axum::extract::State;
+use axum::http::StatusCode;
+use broker::door::{Scope, TopicName, TopicPolicies};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use crate::Admin;
+use crate::path::{OwnTopic, Subscription};
+use crate::policies::values;
+use crate::reply::{self, Answer, Refusal};
+use crate::request::{Asked, Body, flag};
+use crate::rights::{Endpoint, Routes, get};
+
+use self::table::{Place, Policy, Unset, Verb};
+
+/// Below `/persistent` and `/non-persistent`.
+pub(crate) fn routes() -> Routes {
+    let mut router = Routes::new().merge(backlog::routes());
+    for policy in table::POLICIES {
+        router = router.route(&format!("/{{tenant}}/{{namespace}}/{{topic}}/{}", policy.path), endpoint(policy));
+    }
+    let right = |access| Right::TopicPolicy(PolicyName::Rate, access);
+    let of_subscription = get(right(Access::Read), rate_of_subscription)
+        .post(right(Access::Write), set_rate_of_subscription)
+        .delete(right(Access::Write), remove_rate);
+    router.route("/{tenant}/{namespace}/{topic}/{subscription}/dispatchRate", of_subscription)
+}
+
+/// What any of these requests may ask beside its body.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Query {
+    #[serde(default, deserialize_with = "flag")]
+    is_global: Option<bool>,
+    #[serde(default, deserialize_with = "flag")]
+    applied: Option<bool>,
+    #[serde(rename = "messageTTL")]
+    message_ttl: Option<String>,
+}
+
+impl Query {
+    fn scope(&self) -> Scope {
+        if self.is_global == Some(true) { Scope::Global } else { Scope::Local }
+    }
+
+    /// Whether what the namespace or the broker says is asked for, too.
+    fn applied(&self) -> bool {
+        self.applied == Some(true)
+    }
+}
+
+fn endpoint(policy: &'static Policy) -> Endpoint {
+    let (look, change_it) = (policy.read, policy.write);
+    let endpoint = get(look, move |admin, topic, query| read(policy, admin, topic, query));
+    let set = move |admin, topic, query, body| write(policy, admin, topic, query, body);
+    let endpoint = match policy.verb {
+        Verb::Post => endpoint.post(change_it, set),
+        Verb::Put => endpoint.put(change_it, set),
+    };
+    if !policy.removable {
+        return endpoint;
+    }
+    endpoint.delete(
+        change_it,
+        move |State(admin): State<Admin>, OwnTopic(topic), Asked(query): Asked<Query>| async move {
+            change(&admin, &topic, query.scope(), |fields| policy.place.put(fields, None)).await
+        },
+    )
+}
+
+/// Partitions have the policies of their topic, and what is not there has none.
+async fn check_topic(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
+    if topic.is_partition() {
+        return Err(Refusal::precondition("Not allowed to set/get topic policy for a partition"));
+    }
+    if !admin.broker.topic_exists(topic).await? {
+        return Err(Refusal::not_found(format!("Topic {topic} not found")));
+    }
+    Ok(())
+}
+
+/// As JSON, for access by name; empty when nothing was ever set.
+async fn own(admin: &Admin, topic: &TopicName, scope: Scope) -> Result<Map<String, Value>, Refusal> {
+    check_topic(admin, topic).await?;
+    match admin.broker.topic_policies(topic, scope).await? {
+        Some(policies) => fields(&policies),
+        None => Ok(Map::new()),
+    }
+}
+
+fn fields(policies: &TopicPolicies) -> Result<Map<String, Value>, Refusal> {
+    match serde_json::to_value(policies) {
+        Ok(Value::Object(fields)) => Ok(fields),
+        Ok(_) => Ok(Map::new()),
+        Err(error) => Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
+    }
+}
+
+async fn change(
+    admin: &Admin,
+    topic: &TopicName,
+    scope: Scope,
+    change: impl FnOnce(&mut Map<String, Value>) + Send,
+) -> Answer {
+    check_topic(admin, topic).await?;
+    let in_force = admin.broker.effective_policies(topic).await?;
+    let change = |policies: &mut TopicPolicies| {
+        let mut changed = fields(policies)?;
+        change(&mut changed);
+        let changed: TopicPolicies = serde_json::from_value(Value::Object(changed)).map_err(Refusal::malformed)?;
+        backlog::check(policies, &changed, &in_force)?;
+        values::check_bookies(admin, policies.persistence.as_ref(), changed.persistence.as_ref())?;
+        *policies = changed;
+        Ok::<(), Refusal>(())
+    };
+    admin.broker.change_topic_policies(topic, scope, change).await?;
+    reply::done()
+}
+
+async fn read(
+    policy: &'static Policy,
+    State(admin): State<Admin>,
+    OwnTopic(topic): OwnTopic,
+    Asked(query): Asked<Query>,
+) -> Answer {
+    if let Some(value) = policy.place.find(&own(&admin, &topic, query.scope()).await?) {
+        return reply::json(value);
+    }
+    match (policy.applied, policy.unset) {
+        (Some(applied), _) if query.applied() => reply::json(applied(&*admin.broker.effective_policies(&topic).await?)),
+        (_, Unset::Nothing) => reply::nothing(),
+        (_, Unset::NoContent) => reply::done(),
+        (_, Unset::False) => reply::json(false),
+        (_, Unset::EmptyList) => reply::json([(); 0]),
+    }
+}
+
+async fn write(
+    policy: &'static Policy,
+    State(admin): State<Admin>,
+    OwnTopic(topic): OwnTopic,
+    Asked(query): Asked<Query>,
+    body: Body,
+) -> Answer {
+    check_topic(&admin, &topic).await?;
+    // The only one that does not come as a body.
+    let given = if policy.path == "messageTTL" { query.message_ttl.clone().map(Value::String) } else { body.value() };
+    let value = (policy.accept)(&admin, given)?;
+    change(&admin, &topic, query.scope(), |fields| policy.place.put(fields, value)).await
+}
+
+impl Place {
+    fn find(self, fields: &Map<String, Value>) -> Option<Value> {
+        match self {
+            Place::Field(name) => fields.get(name).filter(|value| !value.is_null()).cloned(),
+            Place::Delays => {
+                let found = |name: &str| fields.get(name).filter(|value| !value.is_null()).cloned();
+                let is_set = table::DELAYS.iter().any(|(_, field, _)| found(field).is_some());
+                let member = |(name, field, unset): &(&str, &str, fn() -> Value)| {
+                    ((*name).to_owned(), found(field).unwrap_or_else(unset))
+                };
+                is_set.then(|| Value::Object(table::DELAYS.iter().map(member).collect()))
+            }
+        }
+    }
+
+    fn put(self, fields: &mut Map<String, Value>, value: Option<Value>) {
+        let mut put = |name: &str, value: Option<Value>| match value {
+            Some(value) => drop(fields.insert(name.to_owned(), value)),
+            None => drop(fields.remove(name)),
+        };
+        match self {
+            Place::Field(name) => put(name, value),
+            Place::Delays => {
+                for (name, field, _) in table::DELAYS {
+                    put(field, value.as_ref().and_then(|value| value.get(name)).cloned());
+                }
+            }
+        }
+    }
+}
+
+async fn rate_of_subscription(
+    State(admin): State<Admin>,
+    Subscription { topic, name }: Subscription,
+    Asked(query): Asked<Query>,
+) -> Answer {
+    let own = own(&admin, &topic, query.scope()).await?;
+    let own = own.get("subscriptionPolicies").and_then(|policies| policies.get(&name)?.get("dispatchRate"));
+    match own {
+        Some(rate) => reply::json(rate),
+        None if query.applied() => {
+            let policies = admin.broker.effective_policies(&topic).await?;
+            reply::json(table::dispatch_rate(policies.dispatch_rate_of(&name)))
+        }
+        None => reply::nothing(),
+    }
+}
+
+async fn set_rate_of_subscription(
+    State(admin): State<Admin>,
+    Subscription { topic, name }: Subscription,
+    Asked(query): Asked<Query>,
+    body: Body,
+) -> Answer {
+    check_topic(&admin, &topic).await?;
+    let rate = values::dispatch_rate(body.value())?;
+    let set = |fields: &mut Map<String, Value>| {
+        let policies = fields.entry("subscriptionPolicies").or_insert_with(|| json!({}));
+        if let Value::Object(policies) = policies {
+            policies.insert(name, json!({ "dispatchRate": rate }));
+        }
+    };
+    change(&admin, &topic, query.scope(), set).await
+}
+
+async fn remove_rate(
+    State(admin): State<Admin>,
+    Subscription { topic, name }: Subscription,
+    Asked(query): Asked<Query>,
+) -> Answer {
+    let remove = |fields: &mut Map<String, Value>| {
+        if let Some(Value::Object(policies)) = fields.get_mut("subscriptionPolicies") {
+            policies.remove(&name);
+        }
+    };
+    change(&admin, &topic, query.scope(), remove).await
+}

@@ -1,0 +1,297 @@
+//! The table of policies: path, place in the stored JSON, what is accepted, what is answered while it is not set.
+
+use access::{Access, PolicyName, PolicyName as Of, Right};
+use axum::http::StatusCode;
+use broker::door::{DispatchRate, Effective};
+use serde_json::{Value, json};
+
+use crate::Admin;
+use crate::policies::values;
+use crate::reply::Refusal;
+
+/// Where a policy is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    Field(&'static str),
+    /// In the fields of [`DELAYS`].
+    Delays,
+}
+
+/// One object of the REST API, three fields of what is stored, and what is shown for one that is not set.
+#[expect(clippy::type_complexity, reason = "a table of three columns")]
+pub(super) const DELAYS: [(&str, &str, fn() -> Value); 3] = [
+    ("active", "delayedDeliveryEnabled", || json!(false)),
+    ("tickTime", "delayedDeliveryTickTimeMillis", || json!(0)),
+    ("maxDeliveryDelayInMillis", "delayedDeliveryMaxDelayInMillis", || json!(0)),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verb {
+    Post,
+    Put,
+}
+
+/// The answer to GET while the policy is not set.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Unset {
+    /// 200 with an empty body.
+    Nothing,
+    /// 204.
+    NoContent,
+    EmptyList,
+    False,
+}
+
+/// From a body (`None`: empty) to what is stored (`None`: not set any more).
+type Accept = fn(&Admin, Option<Value>) -> Result<Option<Value>, Refusal>;
+
+pub(super) struct Policy {
+    pub path: &'static str,
+    /// What it takes to see it, and to change it.
+    pub read: Right,
+    pub write: Right,
+    pub place: Place,
+    pub verb: Verb,
+    pub removable: bool,
+    pub unset: Unset,
+    pub accept: Accept,
+    /// What is in force, for requests with `applied=true`; `None`: they are answered like others.
+    pub applied: Option<fn(&Effective) -> Value>,
+}
+
+/// The commonest form; the table says what is different.
+const fn policy(path: &'static str, name: PolicyName, field: &'static str, accept: Accept) -> Policy {
+    Policy {
+        path,
+        read: Right::TopicPolicy(name, Access::Read),
+        write: Right::TopicPolicy(name, Access::Write),
+        place: Place::Field(field),
+        verb: Verb::Post,
+        removable: true,
+        unset: Unset::Nothing,
+        accept,
+        applied: None,
+    }
+}
+
+macro_rules! limit {
+    ($name:literal) => {
+        |_, body| values::number_from_0(body, concat!($name, " must be 0 or more"))
+    };
+}
+
+/// 0 stands for no limit.
+fn count(limit: Option<u32>) -> Value {
+    json!(limit.unwrap_or(0))
+}
+
+pub(super) fn dispatch_rate(rate: Option<DispatchRate>) -> Value {
+    json!(rate.unwrap_or(DispatchRate { rate_period_in_second: 1, ..DispatchRate::default() }))
+}
+
+pub(super) const POLICIES: &[Policy] = &[
+    Policy {
+        applied: Some(|all| json!(all.retention.clone().unwrap_or_default())),
+        ..policy("retention", Of::Retention, "retentionPolicies", |_, body| values::retention(body))
+    },
+    Policy {
+        applied: Some(|all| json!(all.inactive_topics)),
+        ..policy("inactiveTopicPolicies", Of::InactiveTopic, "inactiveTopicPolicies", |_, body| {
+            values::inactive_topics(body)
+        })
+    },
+    Policy {
+        applied: Some(|all| json!(all.message_ttl.map_or(0, |ttl| ttl.as_secs()))),
+        ..policy("messageTTL", Of::Ttl, "messageTTLInSeconds", |_, body| {
+            values::number_from_0(body, "Invalid value for message TTL")
+        })
+    },
+    Policy {
+        applied: Some(|all| json!(all.persistence.clone().unwrap_or_default())),
+        ..policy("persistence", Of::Persistence, "persistence", |_, body| values::persistence(body))
+    },
+    Policy {
+        applied: Some(|all| json!(all.deduplication)),
+        ..policy("deduplicationEnabled", Of::Deduplication, "deduplicationEnabled", |_, body| values::flag(body))
+    },
+    policy(
+        "deduplicationSnapshotInterval",
+        Of::DeduplicationSnapshot,
+        "deduplicationSnapshotIntervalSeconds",
+        |_, body| values::number_from_0(body, "interval must be 0 or more"),
+    ),
+    Policy {
+        applied: Some(|all| count(all.max_producers)),
+        ..policy("maxProducers", Of::MaxProducers, "maxProducerPerTopic", limit!("maxProducers"))
+    },
+    Policy {
+        applied: Some(|all| count(all.max_consumers)),
+        ..policy("maxConsumers", Of::MaxConsumers, "maxConsumerPerTopic", limit!("maxConsumers"))
+    },
+    Policy {
+        unset: Unset::NoContent,
+        ..policy(
+            "maxConsumersPerSubscription",
+            Of::MaxConsumers,
+            "maxConsumersPerSubscription",
+            limit!("maxConsumersPerSubscription"),
+        )
+    },
+    Policy {
+        unset: Unset::NoContent,
+        ..policy(
+            "maxSubscriptionsPerTopic",
+            Of::MaxSubscriptions,
+            "maxSubscriptionsPerTopic",
+            limit!("maxSubscriptionsPerTopic"),
+        )
+    },
+    Policy {
+        applied: Some(|all| count(all.max_unacked_per_consumer)),
+        ..policy(
+            "maxUnackedMessagesOnConsumer",
+            Of::MaxUnacked,
+            "maxUnackedMessagesOnConsumer",
+            limit!("maxUnackedNum"),
+        )
+    },
+    Policy {
+        applied: Some(|all| count(all.max_unacked_per_subscription)),
+        ..policy(
+            "maxUnackedMessagesOnSubscription",
+            Of::MaxUnacked,
+            "maxUnackedMessagesOnSubscription",
+            limit!("maxUnackedNum"),
+        )
+    },
+    Policy {
+        read: Right::TenantAdmin,
+        write: Right::TenantAdmin,
+        unset: Unset::NoContent,
+        ..policy("maxMessageSize", Of::All, "maxMessageSize", |admin, body| {
+            const WRONG: &str = "topic-level maxMessageSize must be greater than or equal to 0 and must be smaller than \
+                                 that in the broker-level";
+            let size = values::number_from_0(body, WRONG)?;
+            match size.as_ref().and_then(Value::as_u64) {
+                Some(size) if size > admin.broker.config().max_message_bytes as u64 => {
+                    Err(Refusal::precondition(WRONG))
+                }
+                _ => Ok(size),
+            }
+        })
+    },
+    Policy {
+        place: Place::Delays,
+        applied: Some(|all| {
+            let delayed = all.delayed_delivery;
+            let max_delay = delayed.max_delay.unwrap_or_default();
+            json!({
+                "active": delayed.is_on,
+                "tickTime": delayed.tick.as_millis() as u64,
+                "maxDeliveryDelayInMillis": max_delay.as_millis() as u64,
+            })
+        }),
+        ..policy("delayedDelivery", Of::DelayedDelivery, "", |_, body| values::delayed_delivery(body))
+    },
+    Policy {
+        applied: Some(|all| json!({ "allowAutoSubscriptionCreation": all.auto_subscription_creation })),
+        ..policy(
+            "autoSubscriptionCreation",
+            Of::AutoSubscriptionCreation,
+            "autoSubscriptionCreationOverride",
+            |_, body| values::auto_subscription_creation(body),
+        )
+    },
+    Policy {
+        unset: Unset::EmptyList,
+        ..policy("subscriptionTypesEnabled", Of::SubscriptionAuthMode, "subscriptionTypesEnabled", |_, body| {
+            values::subscription_types(body)
+        })
+    },
+    Policy {
+        verb: Verb::Put,
+        applied: Some(|all| json!(all.schema_compatibility)),
+        ..policy(
+            "schemaCompatibilityStrategy",
+            Of::SchemaCompatibilityStrategy,
+            "schemaCompatibilityStrategy",
+            |_, body| values::one_of(body, values::SCHEMA_STRATEGIES, "UNDEFINED"),
+        )
+    },
+    Policy {
+        removable: false,
+        applied: Some(|all| json!(all.schema_validation_enforced)),
+        ..policy("schemaValidationEnforced", Of::SchemaCompatibilityStrategy, "schemaValidationEnforced", |_, body| {
+            values::flag(body)
+        })
+    },
+    Policy {
+        applied: Some(|all| json!({ "entryFilterNames": all.entry_filters.join(",") })),
+        ..policy("entryFilters", Of::EntryFilters, "entryFilters", |_, body| values::entry_filters(body))
+    },
+    Policy {
+        applied: Some(|all| json!(all.replication_clusters)),
+        ..policy("replication", Of::Replication, "replicationClusters", |admin, body| {
+            let clusters = values::names(body)?;
+            if clusters.is_empty() {
+                return Err(Refusal::precondition("ClusterIds should not be null or empty"));
+            }
+            match clusters.iter().find(|cluster| **cluster != admin.broker.config().cluster) {
+                Some(_) => Err(Refusal::not_yet("geo-replication is")),
+                None => Ok(Some(json!(clusters))),
+            }
+        })
+    },
+    Policy {
+        applied: Some(|all| json!(all.compaction_threshold_bytes.unwrap_or(0))),
+        ..policy("compactionThreshold", Of::Compaction, "compactionThreshold", |_, body| {
+            values::bytes_from_0(body, "Invalid value for compactionThreshold")
+        })
+    },
+    Policy {
+        applied: Some(|all| dispatch_rate(all.dispatch_rate)),
+        ..policy("dispatchRate", Of::Rate, "dispatchRate", |_, body| values::dispatch_rate(body))
+    },
+    Policy {
+        applied: Some(|all| dispatch_rate(all.subscription_dispatch_rate)),
+        ..policy("subscriptionDispatchRate", Of::Rate, "subscriptionDispatchRate", |_, body| {
+            values::dispatch_rate(body)
+        })
+    },
+    Policy {
+        applied: Some(|all| dispatch_rate(all.replicator_dispatch_rate)),
+        ..policy("replicatorDispatchRate", Of::ReplicationRate, "replicatorDispatchRate", |_, body| {
+            values::dispatch_rate(body)
+        })
+    },
+    Policy {
+        unset: Unset::NoContent,
+        ..policy("publishRate", Of::Rate, "publishRate", |_, body| values::publish_rate(body))
+    },
+    Policy {
+        applied: Some(|all| match all.subscribe_rate {
+            Some(rate) => json!(rate),
+            None => json!({ "subscribeThrottlingRatePerConsumer": 0, "ratePeriodInSecond": 30 }),
+        }),
+        ..policy("subscribeRate", Of::Rate, "subscribeRate", |_, body| values::subscribe_rate(body))
+    },
+    // Our cursors store any number of gaps, so only brokers of the original ever have to pause.
+    Policy {
+        unset: Unset::False,
+        applied: Some(|all| json!(all.pause_on_ack_state)),
+        ..policy(
+            "dispatcherPauseOnAckStatePersistent",
+            Of::DispatcherPause,
+            "dispatcherPauseOnAckStatePersistentEnabled",
+            |_, _| Ok(Some(json!(true))),
+        )
+    },
+    // Nothing acts on those below.
+    policy("offloadPolicies", Of::Offload, "offloadPolicies", |_, body| values::offload_policies(body)),
+    Policy {
+        verb: Verb::Put,
+        ..policy("shadowTopics", Of::ShadowTopic, "shadowTopics", |_, _| {
+            Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "shadow topics are not supported yet"))
+        })
+    },
+];

@@ -1,0 +1,346 @@
+//! `/admin/v3/transactions`: coordinators, their transactions, and what topics and subscriptions have of them.
+
+use std::collections::BTreeMap;
+
+use access::{Caller, Right, TopicOperation};
+use axum::extract::{Extension, FromRequestParts, Path};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use broker::door::{
+    ActiveTransaction, CoordinatorError, CoordinatorRequest, NotLetIn, Object, Outcome, Participant, Position,
+    Refusal as Refused, TopicName, TransactionOwner, TxnId, coordinators_topic,
+};
+use broker::stats::LogStats;
+use broker::{BrokerError, BrokerErrorKind as Kind};
+use https::escaped;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use crate::Admin;
+use crate::neighbours::OverHttp;
+use crate::path::{ServedTopic, Subscription};
+use crate::reply::{self, Answer, Refusal};
+use crate::request::{Asked, Body, flag, whole_number};
+use crate::rights::{Routes, get, post};
+
+pub(crate) const ROOT: &str = "/admin/v3/transactions";
+
+/// What coordinators tell is for super-users: it names topics and roles of all tenants. Of one transaction others see
+/// what they have the rights for.
+pub(crate) fn routes() -> Routes {
+    use Right::SuperUser;
+    let stats = Right::Topic(TopicOperation::GetStats);
+    let (topic, id) = ("{tenant}/{namespace}/{topic}", "{coordinator}/{sequence}");
+    let subscription = format!("{topic}/{{subscription}}");
+    Routes::new()
+        .route("/coordinators", get(Right::Open, coordinators))
+        .route("/coordinatorStats", get(SuperUser, coordinator_stats))
+        .route("/coordinatorInternalStats/{coordinator}", get(SuperUser, coordinator_log))
+        .route("/transactionCoordinator/replicas", post(SuperUser, scale))
+        .route("/slowTransactions/{milliseconds}", get(SuperUser, slow))
+        .route(&format!("/transactionMetadata/{id}"), get(Right::Open, metadata))
+        .route(&format!("/abortTransaction/{id}"), post(SuperUser, abort))
+        .route(&format!("/transactionBufferStats/{topic}"), get(stats, buffer))
+        .route(&format!("/transactionBufferInternalStats/{topic}"), get(stats, snapshots))
+        .route(&format!("/transactionInBufferStats/{topic}/{id}"), get(stats, in_buffer))
+        .route(&format!("/pendingAckStats/{subscription}"), get(stats, pending_acks))
+        .route(&format!("/pendingAckInternalStats/{subscription}"), get(stats, pending_ack_log))
+        .route(&format!("/transactionInPendingAckStats/{subscription}/{id}"), get(stats, in_pending_acks))
+        .route(&format!("/positionStatsInPendingAck/{subscription}/{{ledger}}/{{entry}}"), get(stats, message_state))
+}
+
+/// The door of a broker that has transactions.
+struct Enabled(Admin);
+
+impl FromRequestParts<Admin> for Enabled {
+    type Rejection = Refusal;
+
+    async fn from_request_parts(_: &mut Parts, admin: &Admin) -> Result<Self, Refusal> {
+        if admin.broker.has_transactions() {
+            return Ok(Self(admin.clone()));
+        }
+        let reason = "This Broker is not configured with transactionCoordinatorEnabled=true.";
+        Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason))
+    }
+}
+
+#[derive(Deserialize)]
+struct Id {
+    coordinator: u64,
+    sequence: u64,
+}
+
+impl From<Id> for TxnId {
+    fn from(id: Id) -> TxnId {
+        TxnId::new(id.coordinator, id.sequence)
+    }
+}
+
+#[derive(Deserialize)]
+struct EntryPath {
+    ledger: i64,
+    entry: i64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Query {
+    coordinator_id: Option<u64>,
+    batch_index: Option<u32>,
+    #[serde(default, deserialize_with = "flag")]
+    low_water_marks: Option<bool>,
+    #[serde(default, deserialize_with = "flag")]
+    metadata: Option<bool>,
+}
+
+impl Query {
+    async fn with_metadata(&self, admin: &Admin, mut log: LogStats) -> Result<LogStats, BrokerError> {
+        if self.metadata == Some(true) {
+            admin.broker.add_ledger_metadata(&mut log.managed_ledger_internal_stats).await?;
+        }
+        Ok(log)
+    }
+
+    fn with_low_watermarks(&self, mut stats: Value, over_below: &BTreeMap<u64, u64>) -> Answer {
+        if self.low_water_marks == Some(true) {
+            stats["lowWaterMarks"] =
+                over_below.iter().map(|(id, oldest)| (id.to_string(), low_watermark(*oldest))).collect();
+        }
+        reply::json(stats)
+    }
+}
+
+/// The last sequence up to which all are over.
+fn low_watermark(oldest: u64) -> i64 {
+    oldest.wrapping_sub(1) as i64
+}
+
+/// What was found here; or, if it lies at another broker, what that one answers at `path`.
+async fn or_there(admin: &Admin, here: Result<Value, BrokerError>, path: &str) -> Result<Value, BrokerError> {
+    let Err(BrokerError { elsewhere: Some(there), .. }) = &here else { return here };
+    let way = OverHttp { options: admin.settings().between_brokers.clone() };
+    let url = broker::door::asked_at(&way, &there.url, there.url_tls.as_deref())?;
+    way.ask(url, Method::GET, &format!("{ROOT}/{path}"), Value::Null).await
+}
+
+async fn coordinators(Enabled(admin): Enabled) -> Answer {
+    let mut all = Vec::new();
+    for id in 0..admin.broker.coordinators().await? {
+        let owner = admin.broker.lookup(&coordinators_topic().partition(id)).await?;
+        all.push(json!({ "id": id, "brokerServiceUrl": owner.service_url }));
+    }
+    reply::json(all)
+}
+
+async fn coordinator_stats(Enabled(admin): Enabled, Asked(query): Asked<Query>) -> Answer {
+    if let Some(id) = query.coordinator_id {
+        return reply::json(stats_of(&admin, id).await?);
+    }
+    let mut all = BTreeMap::new();
+    for id in 0..admin.broker.coordinators().await? {
+        let here = stats_of(&admin, id.into()).await;
+        all.insert(id, or_there(&admin, here, &format!("coordinatorStats?coordinatorId={id}")).await?);
+    }
+    reply::json(all)
+}
+
+async fn stats_of(admin: &Admin, coordinator: u64) -> Result<Value, BrokerError> {
+    let stats = admin.broker.coordinator_stats(coordinator).await?;
+    Ok(json!({
+        "state": "Ready",
+        "leastSigBits": stats.newest.map_or(-1, |newest| newest as i64),
+        "lowWaterMark": low_watermark(stats.oldest),
+        "ongoingTxnSize": stats.active,
+        "recoverStartTime": stats.recovered_ms.0,
+        "recoverEndTime": stats.recovered_ms.1,
+    }))
+}
+
+async fn coordinator_log(Enabled(admin): Enabled, Path(id): Path<u64>, Asked(query): Asked<Query>) -> Answer {
+    let log = admin.broker.coordinator_log_stats(id).await?;
+    reply::json(json!({ "transactionLogStats": query.with_metadata(&admin, log).await? }))
+}
+
+async fn scale(Enabled(admin): Enabled, body: Body) -> Answer {
+    let wanted = body.value().as_ref().and_then(whole_number).and_then(|count| i32::try_from(count).ok());
+    let wanted = wanted.ok_or_else(|| Refusal::malformed("expected the number of coordinators"))?;
+    let present = admin.broker.coordinators().await?;
+    let Some(wanted) = u32::try_from(wanted).ok().filter(|wanted| *wanted > present) else {
+        let reason = format!("there are {present} coordinators, and their number can only grow");
+        return Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, reason));
+    };
+    admin.broker.add_coordinators(wanted).await?;
+    reply::done()
+}
+
+async fn slow(Enabled(admin): Enabled, Path(age_ms): Path<u64>, Asked(query): Asked<Query>) -> Answer {
+    if let Some(id) = query.coordinator_id {
+        return reply::json(older_than(&admin, id, age_ms).await?);
+    }
+    let mut all = Map::new();
+    for id in 0..admin.broker.coordinators().await? {
+        let here = older_than(&admin, id.into(), age_ms).await;
+        let path = format!("slowTransactions/{age_ms}?coordinatorId={id}");
+        if let Value::Object(found) = or_there(&admin, here, &path).await? {
+            all.extend(found);
+        }
+    }
+    reply::json(all)
+}
+
+async fn older_than(admin: &Admin, coordinator: u64, age_ms: u64) -> Result<Value, BrokerError> {
+    let mut found = Map::new();
+    for transaction in admin.broker.active_transactions(coordinator).await? {
+        if transaction.age_ms >= age_ms {
+            found.insert(transaction.id.to_string(), describe(admin, &transaction).await?);
+        }
+    }
+    Ok(found.into())
+}
+
+async fn metadata(Enabled(admin): Enabled, Extension(caller): Extension<Caller>, Path(id): Path<Id>) -> Answer {
+    let id = TxnId::from(id);
+    let found = admin.broker.active_transactions(id.coordinator).await?.into_iter().find(|one| one.id == id);
+    let mut shown = found.ok_or_else(|| Refusal::not_found(Refused::NotFound { id }.to_string()))?;
+    if !has(&admin, &caller, Right::SuperUser, Object::Cluster).await? {
+        shown.owner.take_if(|owner| caller.original().or(caller.role()) != Some(&**owner));
+        for participant in std::mem::take(&mut shown.participants) {
+            let Ok(topic) = TopicName::parse(participant.topic()) else { continue };
+            if has(&admin, &caller, Right::Topic(TopicOperation::GetStats), Object::Topic(&topic)).await? {
+                shown.participants.push(participant);
+            }
+        }
+    }
+    reply::json(describe(&admin, &shown).await?)
+}
+
+async fn has(admin: &Admin, caller: &Caller, right: Right, object: Object<'_>) -> Result<bool, BrokerError> {
+    match admin.broker.may(caller, right, object).await {
+        Ok(()) => Ok(true),
+        Err(NotLetIn::Denied(_)) => Ok(false),
+        Err(NotLetIn::Undecided(error)) => Err(error),
+    }
+}
+
+async fn describe(admin: &Admin, transaction: &ActiveTransaction) -> Result<Value, BrokerError> {
+    let id @ TxnId { coordinator, sequence } = transaction.id;
+    let (mut produced, mut acked) = (json!({}), json!({}));
+    for participant in &transaction.participants {
+        let Ok(topic) = TopicName::parse(participant.topic()) else { continue };
+        let names = format!("{}/{}", topic.namespace_str(), escaped(topic.local_name()));
+        let (place, here, path) = match participant {
+            Participant::Topic(_) => {
+                let here = of_buffer(admin, &topic, id).await;
+                (&mut produced[&**participant.topic()], here, format!("transactionInBufferStats/{names}"))
+            }
+            Participant::Subscription { name, .. } => {
+                let here = of_pending_acks(admin, &topic, name, id).await;
+                let path = format!("transactionInPendingAckStats/{names}/{}", escaped(&escaped(name)));
+                (&mut acked[&**participant.topic()][&**name], here, path)
+            }
+        };
+        *place = match or_there(admin, here, &format!("{path}/{coordinator}/{sequence}")).await {
+            Err(error) if matches!(error.kind, Kind::TopicNotFound | Kind::SubscriptionNotFound) => json!({}),
+            found => found?,
+        };
+    }
+    Ok(json!({
+        "txnId": id.to_string(),
+        "status": transaction.status.to_string(),
+        "openTimestamp": transaction.opened_ms,
+        // A length of time in the original, too.
+        "timeoutAt": transaction.ttl_ms,
+        "producedPartitions": produced,
+        "ackedPartitions": acked,
+        "owner": transaction.owner.as_deref(),
+    }))
+}
+
+async fn abort(Enabled(admin): Enabled, Path(id): Path<Id>) -> Answer {
+    let id = TxnId::from(id);
+    admin.broker.connect_coordinator(id.coordinator).await?;
+    let what = CoordinatorRequest::End { id, caller: TransactionOwner::Anybody, outcome: Outcome::Aborted };
+    let Err(error) = admin.broker.ask_coordinator(id.coordinator, what).await else { return reply::done() };
+    let status = match error {
+        CoordinatorError::Refused(Refused::NotFound { .. }) => StatusCode::NOT_FOUND,
+        CoordinatorError::Refused(Refused::WrongStatus { .. }) => StatusCode::CONFLICT,
+        CoordinatorError::NotHere(_)
+        | CoordinatorError::Refused(Refused::NotReady { .. } | Refused::TooMany { .. } | Refused::Full { .. }) => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+    };
+    Err(Refusal::new(status, error.to_string()))
+}
+
+async fn buffer(Enabled(admin): Enabled, ServedTopic(topic): ServedTopic, Asked(query): Asked<Query>) -> Answer {
+    let stats = admin.broker.buffer_stats(&topic, None).await?;
+    let shown = json!({
+        "state": "Ready",
+        "maxReadPosition": stats.last_readable.to_string(),
+        "ongoingTxnSize": stats.counts.open,
+        "totalAbortedTransactions": stats.counts.aborted,
+    });
+    query.with_low_watermarks(shown, &stats.over_below)
+}
+
+async fn snapshots(_: Enabled, ServedTopic(topic): ServedTopic) -> Answer {
+    Err(Refusal::not_found(format!(
+        "this broker reads no snapshots: the transactions of {topic} are read from its log"
+    )))
+}
+
+async fn in_buffer(Enabled(admin): Enabled, ServedTopic(topic): ServedTopic, Path(id): Path<Id>) -> Answer {
+    reply::json(of_buffer(&admin, &topic, id.into()).await?)
+}
+
+async fn of_buffer(admin: &Admin, topic: &TopicName, id: TxnId) -> Result<Value, BrokerError> {
+    let stats = admin.broker.buffer_stats(topic, Some(id)).await?;
+    Ok(json!({ "startPosition": stats.first_message.map(|first| first.to_string()), "aborted": stats.is_aborted }))
+}
+
+async fn pending_acks(
+    Enabled(admin): Enabled,
+    Subscription { topic, name }: Subscription,
+    Asked(query): Asked<Query>,
+) -> Answer {
+    let stats = admin.broker.pending_ack_stats(&topic, &name).await?;
+    let shown = json!({
+        "state": stats.state,
+        "ongoingTxnSize": stats.open,
+        "recoverStartTime": stats.recovered_ms.0,
+        "recoverEndTime": stats.recovered_ms.1,
+    });
+    query.with_low_watermarks(shown, &stats.over_below)
+}
+
+async fn pending_ack_log(
+    Enabled(admin): Enabled,
+    Subscription { topic, name }: Subscription,
+    Asked(query): Asked<Query>,
+) -> Answer {
+    let log = admin.broker.pending_ack_log_stats(&topic, &name).await?;
+    reply::json(json!({ "pendingAckLogStats": query.with_metadata(&admin, log).await? }))
+}
+
+async fn in_pending_acks(
+    Enabled(admin): Enabled,
+    Subscription { topic, name }: Subscription,
+    Path(id): Path<Id>,
+) -> Answer {
+    reply::json(of_pending_acks(&admin, &topic, &name, id.into()).await?)
+}
+
+async fn of_pending_acks(admin: &Admin, topic: &TopicName, name: &str, id: TxnId) -> Result<Value, BrokerError> {
+    let held = admin.broker.pending_ack_stats(topic, name).await?.cumulative.filter(|(by, _)| *by == id);
+    Ok(json!({ "cumulativeAckPosition": held.map(|(_, through)| through.to_string()) }))
+}
+
+async fn message_state(
+    Enabled(admin): Enabled,
+    Subscription { topic, name }: Subscription,
+    Path(EntryPath { ledger, entry }): Path<EntryPath>,
+    Asked(query): Asked<Query>,
+) -> Answer {
+    let state = admin.broker.message_state(&topic, &name, Position::new(ledger, entry), query.batch_index).await?;
+    reply::json(json!({ "state": state }))
+}

@@ -1,0 +1,85 @@
+//! The metadata of a ledger as tools show them: one line, in the original's order and names.
+
+use crate::{BookieId, DigestType, LedgerMetadata, LedgerState};
+
+impl LedgerMetadata {
+    /// With all fields. `format_version`: of the bytes that they were read from.
+    pub fn whole_line(&self, format_version: &str) -> String {
+        self.line(format_version, base64)
+    }
+
+    /// Without the password, and with the version that is written today.
+    pub fn public_line(&self) -> String {
+        self.line("3", |_| "OMITTED".to_owned())
+    }
+
+    fn line(&self, format_version: &str, show_password: fn(&[u8]) -> String) -> String {
+        let mut fields = vec![
+            format!("formatVersion={format_version}"),
+            format!("ensembleSize={}", self.ensemble_size),
+            format!("writeQuorumSize={}", self.write_quorum),
+            format!("ackQuorumSize={}", self.ack_quorum),
+        ];
+        match self.state {
+            LedgerState::Open => fields.push("state=OPEN".to_owned()),
+            LedgerState::InRecovery => fields.push("state=IN_RECOVERY".to_owned()),
+            LedgerState::Closed { last_entry, length } => {
+                fields.extend([
+                    "state=CLOSED".to_owned(),
+                    format!("length={length}"),
+                    format!("lastEntryId={last_entry}"),
+                ]);
+            }
+        }
+        if let (Some(digest), Some(password)) = (self.digest, &self.password) {
+            fields.push(format!("digestType={}", digest_name(digest)));
+            fields.push(format!("password={}", show_password(password)));
+        }
+        let ensemble =
+            |bookies: &[BookieId]| bookies.iter().map(|bookie| bookie.0.as_str()).collect::<Vec<_>>().join(", ");
+        let segments: Vec<String> = self
+            .segments
+            .iter()
+            .map(|segment| format!("{}=[{}]", segment.first_entry, ensemble(&segment.bookies)))
+            .collect();
+        fields.push(format!("ensembles={{{}}}", segments.join(", ")));
+        let custom: Vec<String> = self.custom.iter().map(|(key, value)| format!("{key}={}", base64(value))).collect();
+        fields.push(format!("customMetadata={{{}}}", custom.join(", ")));
+        format!("LedgerMetadata{{{}}}", fields.join(", "))
+    }
+}
+
+/// The names of the original's client, in which HMAC is MAC.
+fn digest_name(digest: DigestType) -> &'static str {
+    match digest {
+        DigestType::Crc32 => "CRC32",
+        DigestType::Hmac => "MAC",
+        DigestType::Crc32c => "CRC32C",
+        DigestType::Dummy => "DUMMY",
+    }
+}
+
+fn base64(bytes: &[u8]) -> String {
+    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    let mut text = String::from("base64:");
+    for three in bytes.chunks(3) {
+        let bits = (0..3).fold(0u32, |bits, i| bits << 8 | u32::from(three.get(i).copied().unwrap_or(0)));
+        for i in 0..4 {
+            let digit = DIGITS[(bits >> (18 - 6 * i)) as usize & 63];
+            text.push(if i <= three.len() { char::from(digit) } else { '=' });
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::base64;
+
+    #[test]
+    fn base64_with_padding() {
+        for (bytes, text) in [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")] {
+            assert_eq!(base64(bytes.as_bytes()), format!("base64:{text}"));
+        }
+    }
+}

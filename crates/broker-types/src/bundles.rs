@@ -1,0 +1,192 @@
+//! How a namespace's topics are spread over bundles.
+
+use std::fmt;
+use std::sync::Arc;
+
+use pulsar_proto::TopicName;
+
+use policies::BundlesData;
+
+/// A range of topic hashes of one namespace: the unit of ownership.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct Bundle {
+    namespace: Arc<str>,
+    low: u32,
+    high: u32,
+}
+
+impl Bundle {
+    /// `0xlow_0xhigh`
+    pub fn range(&self) -> String {
+        format!("0x{:08x}_0x{:08x}", self.low, self.high)
+    }
+
+    pub fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    pub fn middle(&self) -> u32 {
+        self.low.midpoint(self.high)
+    }
+
+    /// What comes of cutting it at those of the hashes that lie inside, in order.
+    pub fn parts(&self, mut cuts: Vec<u32>) -> Vec<Bundle> {
+        cuts.retain(|cut| (self.low..self.high).contains(cut));
+        cuts.extend([self.low, self.high]);
+        cuts.sort_unstable();
+        cuts.dedup();
+        cuts.windows(2).map(|pair| Bundle { low: pair[0], high: pair[1], ..self.clone() }).collect()
+    }
+
+    /// Whether the topic lies in it; see [`Bundles::of`].
+    pub fn covers(&self, topic: &TopicName) -> bool {
+        let hash = topic.bundle_hash();
+        let is_last = self.high == u32::MAX && hash == u32::MAX;
+        *self.namespace == *topic.namespace_str() && self.low <= hash && (hash < self.high || is_last)
+    }
+
+    /// `/namespace/<tenant>/<namespace>/<0xlow_0xhigh>`
+    pub fn owner_path(&self) -> String {
+        format!("/namespace/{self}")
+    }
+
+    /// The bundle whose [`Self::owner_path`] this is.
+    pub fn of_owner_path(path: &str) -> Option<Bundle> {
+        let (namespace, range) = path.strip_prefix("/namespace/")?.rsplit_once('/')?;
+        let (low, high) = parse_range(range)?;
+        Some(Bundle { namespace: namespace.into(), low, high })
+    }
+}
+
+impl fmt::Display for Bundle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.range())
+    }
+}
+
+/// Reads `0xlow_0xhigh`.
+fn parse_range(range: &str) -> Option<(u32, u32)> {
+    let number = |text: &str| u32::from_str_radix(text.strip_prefix("0x")?, 16).ok();
+    let (low, high) = range.split_once('_')?;
+    Some((number(low)?, number(high)?))
+}
+
+/// The boundaries of a namespace's bundles.
+///
+/// Invariant: at least two, strictly rising, from 0 to 0xffffffff.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bundles {
+    boundaries: Vec<u32>,
+}
+
+impl Bundles {
+    /// Equal parts; the last bundle takes the division's rest.
+    pub fn even(count: u32) -> Self {
+        let count = count.max(1);
+        let step = (1u64 << 32) / u64::from(count);
+        let mut boundaries: Vec<u32> = (0..u64::from(count)).map(|index| (index * step) as u32).collect();
+        boundaries.push(u32::MAX);
+        Self { boundaries }
+    }
+
+    pub fn parse(data: &BundlesData) -> Result<Self, String> {
+        let boundaries = data
+            .boundaries
+            .iter()
+            .map(|text| {
+                let digits = text.strip_prefix("0x").unwrap_or(text);
+                u32::from_str_radix(digits, 16)
+                    .map_err(|_| format!("bundle boundary `{text}` is not a hexadecimal number"))
+            })
+            .collect::<Result<Vec<u32>, String>>()?;
+        let rising = boundaries.windows(2).all(|pair| pair[0] < pair[1]);
+        if boundaries.len() < 2 || !rising || boundaries.first() != Some(&0) || boundaries.last() != Some(&u32::MAX) {
+            let end = |text: Option<&String>| text.cloned().unwrap_or_default();
+            return Err(format!(
+                "Input bundles do not cover the whole hash range. first:{}, last:{}",
+                end(data.boundaries.first()),
+                end(data.boundaries.last())
+            ));
+        }
+        Ok(Self { boundaries })
+    }
+
+    pub fn data(&self) -> BundlesData {
+        BundlesData {
+            boundaries: self.boundaries.iter().map(|boundary| format!("0x{boundary:08x}")).collect(),
+            num_bundles: self.boundaries.len() as u32 - 1,
+        }
+    }
+
+    /// With the parts of one of them in its place.
+    pub fn with(mut self, parts: &[Bundle]) -> Self {
+        self.boundaries.extend(parts.iter().map(|part| part.low));
+        self.boundaries.sort_unstable();
+        self.boundaries.dedup();
+        self
+    }
+
+    /// Whether a boundary lies inside of the bundle: it has been split.
+    pub fn divide(&self, bundle: &Bundle) -> bool {
+        self.boundaries.iter().any(|boundary| bundle.low < *boundary && *boundary < bundle.high)
+    }
+
+    /// All of them, in order.
+    pub fn all(&self, namespace: &str) -> impl Iterator<Item = Bundle> {
+        let namespace: Arc<str> = namespace.into();
+        self.boundaries.windows(2).map(move |pair| Bundle { namespace: namespace.clone(), low: pair[0], high: pair[1] })
+    }
+
+    /// The one of that range, written `0xlow_0xhigh`.
+    pub fn named(&self, namespace: &str, range: &str) -> Option<Bundle> {
+        let (low, high) = parse_range(range)?;
+        self.all(namespace).find(|bundle| (bundle.low, bundle.high) == (low, high))
+    }
+
+    /// The bundle of a topic hash: lower bound inclusive, upper exclusive, but the last bundle holds 0xffffffff.
+    pub fn of(&self, namespace: &str, hash: u32) -> Bundle {
+        let upper = self.boundaries.partition_point(|boundary| *boundary <= hash).min(self.boundaries.len() - 1);
+        Bundle { namespace: namespace.into(), low: self.boundaries[upper - 1], high: self.boundaries[upper] }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bundles_follow_the_originals_boundaries() {
+        let four = Bundles::even(4);
+        assert_eq!(four.data().boundaries, ["0x00000000", "0x40000000", "0x80000000", "0xc0000000", "0xffffffff"]);
+        assert_eq!(Bundles::parse(&four.data()), Ok(four.clone()));
+        assert_eq!(Bundles::even(1).data().boundaries, ["0x00000000", "0xffffffff"]);
+        let cases = [
+            (0, "0x00000000_0x40000000"),
+            (0x3fff_ffff, "0x00000000_0x40000000"),
+            (0x4000_0000, "0x40000000_0x80000000"),
+            (0xffff_fffe, "0xc0000000_0xffffffff"),
+            (0xffff_ffff, "0xc0000000_0xffffffff"),
+        ];
+        let all: Vec<Bundle> = four.all("t/n").collect();
+        assert_eq!(four.named("t/n", "0x40000000_0x80000000").as_ref(), Some(&all[1]));
+        assert_eq!(Bundle::of_owner_path(&all[1].owner_path()).as_ref(), Some(&all[1]));
+        assert_eq!(Bundle::of_owner_path("/namespace/t/n"), None);
+        for wrong in ["0x40000000_0x80000001", "40000000_80000000", "0x40000000", "x"] {
+            assert_eq!(four.named("t/n", wrong), None, "{wrong}");
+        }
+        for name in (0..50).map(|index| format!("persistent://t/n/{index}")) {
+            let topic = TopicName::parse(&name).unwrap();
+            let holders: Vec<&Bundle> = all.iter().filter(|bundle| bundle.covers(&topic)).collect();
+            assert_eq!(holders, [&four.of("t/n", topic.bundle_hash())]);
+        }
+        for (hash, expected) in cases {
+            assert_eq!(four.of("t/n", hash).to_string(), format!("t/n/{expected}"));
+        }
+        for bad in
+            [&["0x00000000"][..], &["0x00000000", "0xfffffffe"], &["0x0", "0x5", "0x5", "0xffffffff"], &["x", "y"]]
+        {
+            let data = BundlesData { boundaries: bad.iter().map(|text| (*text).to_owned()).collect(), num_bundles: 1 };
+            assert!(Bundles::parse(&data).is_err(), "{bad:?}");
+        }
+    }
+}

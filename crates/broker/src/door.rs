@@ -1,0 +1,43 @@
+//! The typed way in: what the doors (binary protocol, admin REST, …) may ask, and how the broker answers. No command
+//! frames, no HTTP.
+
+pub use crate::admin::TopicsMode;
+pub use crate::neighbours::{Errand, Neighbours, asked_at};
+pub use crate::placement::Isolation;
+pub use crate::rights::{NotLetIn, Object};
+pub use crate::serving::{Broker, Lookup};
+pub use crate::splitting::Cut;
+pub use crate::stored_message::StoredMessage;
+pub use crate::subscriptions::ResetTo;
+pub use crate::topic_list::{TopicListChange, TopicPattern, TopicWatcher};
+pub use crate::transactions::{ActiveTransaction, CoordinatorError, CoordinatorStats, coordinators_topic};
+pub use broker_types::{
+    BrokerError, BrokerErrorKind, REST_PRODUCER, Schema, SchemaCompatibility, SchemaPlace, SchemaType, SchemaVersion,
+    WebAddress, is_coordinator, is_system, iso as iso_time, since_start,
+};
+pub use client::{ClientOptions, Credentials};
+pub use ledger::Chain;
+pub use managed_ledger::{Position, Scanned};
+pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
+pub use policies::avro::AvroJson;
+pub use policies::{
+    AUTH_POLICIES, AutoSubscriptionCreationOverride, AutoTopicCreationOverride, BacklogPolicy, BacklogQuota,
+    BacklogQuotas, BookieAffinity, BundlesData, ClusterData, DispatchRate, Effective, Grants, InactiveTopicDeleteMode,
+    InactiveTopicPolicies, IsolationPolicies, LeaderBroker, PartitionedTopicMetadata, PersistencePolicies, Policies,
+    PublishRate, ResourceGroup, RetentionPolicies, Scope, SubscribeRate, TenantInfo, TopicPolicies,
+};
+pub use pulsar_proto::{Domain, NamespaceName, TopicName};
+pub use tenancy::{BookieInfo, BookieRacks};
+pub use topics::{
+    AccessMode, Ack, AckId, AckIds, AckRequest, Comeback, CompactionStatus, ConsumerHandle, ConsumerSnapshot,
+    DroppedPublish, Expiry, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer,
+    NewProducer, OutboundBudget, Outbox, Outgoing, OutgoingMessage, Peer, ProducerCreated, ProducerHandle,
+    PropertyChanges, Publish, Redeliver, SHADOW_SOURCE, SeekTo, SubscriptionStart, SubscriptionType, TransactionalAck,
+    unpinned,
+};
+pub use transactions::coordinator::{
+    Caller as TransactionOwner, DURATIONS_MS as TRANSACTION_DURATIONS_MS, Participant, Refusal,
+    Request as CoordinatorRequest,
+};
+pub use transactions::pending_acks::{Acks, Part};
+pub use transactions::{Outcome, Position as AckedEntry, TxnId};

@@ -1,0 +1,117 @@
+//! How a namespace goes. It is marked first, so that nothing comes into being in it any more; then its bundles are given up, each by the
+//! broker that has it; its nodes are the last. The original does the same, and a deletion that came to a halt is finished by whoever is
+//! asked next.
+
+use broker_types::{BrokerError, BrokerErrorKind, is_system};
+use policies::Policies;
+use pulsar_proto::{Domain, NamespaceName, TopicName};
+
+use crate::admin::TopicsMode;
+use crate::neighbours::asked_at;
+use crate::serving::Broker;
+
+impl Broker {
+    /// `NotFound`; `PreconditionFailed` while it has topics, those of the brokers themselves aside.
+    pub async fn delete_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        self.check_empty(namespace).await?;
+        self.mark_deleted(namespace, true).await?;
+        let cleared = async {
+            // Somebody may have been faster than the mark.
+            self.check_empty(namespace).await?;
+            self.delete_system_topics(namespace).await?;
+            self.give_up_bundles(namespace).await?;
+            self.inner().packages.delete_all(namespace).await
+        };
+        if let Err(error) = cleared.await {
+            self.mark_deleted(namespace, false).await?;
+            return Err(error);
+        }
+        self.inner().tenancy.delete_namespace(namespace).await
+    }
+
+    async fn mark_deleted(&self, namespace: &NamespaceName, deleted: bool) -> Result<(), BrokerError> {
+        let mark = |policies: &mut Policies| {
+            policies.deleted = deleted;
+            Ok::<(), BrokerError>(())
+        };
+        self.update_namespace(namespace, mark).await
+    }
+
+    async fn check_empty(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        let mut topics = self.topics(namespace, TopicsMode::All, false).await?;
+        for domain in [Domain::Persistent, Domain::NonPersistent] {
+            topics.extend(self.partitioned_topics(domain, namespace).await?);
+        }
+        if topics.iter().all(|topic| is_system_name(topic)) {
+            return Ok(());
+        }
+        let message = format!("namespace `{}` still has topics", namespace.as_str());
+        Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))
+    }
+
+    async fn delete_system_topics(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        for topic in self.partitioned_topics(Domain::Persistent, namespace).await? {
+            self.delete_partitioned_topic(&parse(&topic)?, true).await?;
+        }
+        for topic in self.topics(namespace, TopicsMode::All, true).await? {
+            if_there(self.delete_topic(&parse(&topic)?, true).await)?;
+        }
+        Ok(())
+    }
+
+    async fn give_up_bundles(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        let ownership = &self.inner().ownership;
+        for bundle in self.known_namespace(namespace).await?.bundles.all(namespace.as_str()) {
+            match (ownership.other_owner(&bundle).await?, self.inner().neighbours.get()) {
+                (Some(other), Some(neighbours)) => {
+                    let url = asked_at(&**neighbours, &other.http_url, other.http_url_tls.as_deref())?;
+                    neighbours.delete_bundle(url, namespace, &bundle.range()).await?;
+                }
+                _ => ownership.unload(&bundle).await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives one bundle of a namespace up that is to be deleted; the range is written `0xlow_0xhigh`. `force`: with its topics.
+    ///
+    /// # Errors
+    /// `NotFound`; `InvalidArgument` for a range that is no bundle, or nobody's; `PreconditionFailed` while there are topics in it;
+    /// `ServiceNotReady` where another broker has it.
+    pub async fn delete_bundle(&self, namespace: &NamespaceName, range: &str, force: bool) -> Result<(), BrokerError> {
+        let bundle = self.own_bundle(namespace, range).await?;
+        if !self.owned_bundles().contains(&bundle.to_string()) {
+            let message = format!("Failed to find ownership for ServiceUnit:{bundle}");
+            return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
+        }
+        for topic in self.topics(namespace, TopicsMode::All, true).await? {
+            let topic = parse(&topic)?;
+            match bundle.covers(&topic) {
+                true if force => if_there(self.delete_topic(&topic, true).await)?,
+                true => {
+                    let message = "Cannot delete non empty bundle";
+                    return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+                }
+                false => {}
+            }
+        }
+        self.inner().ownership.unload(&bundle).await;
+        Ok(())
+    }
+}
+
+fn parse(topic: &str) -> Result<TopicName, BrokerError> {
+    TopicName::parse(topic).map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))
+}
+
+fn is_system_name(topic: &str) -> bool {
+    TopicName::parse(topic).is_ok_and(|topic| is_system(&topic))
+}
+
+/// Somebody else may have been faster.
+fn if_there(deleted: Result<(), BrokerError>) -> Result<(), BrokerError> {
+    match deleted {
+        Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(()),
+        deleted => deleted,
+    }
+}

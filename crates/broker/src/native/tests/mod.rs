@@ -1,9 +1,0 @@
-//! The door through a real socket, in front of a whole broker on storage in memory.
-
-mod access;
-mod client;
-mod consuming;
-mod finding;
-mod flow;
-mod hostile;
-mod stage;

@@ -1,0 +1,220 @@
+//! Partitioned topics: a name for many topics, each of which is served like any other.
+
+use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
+use managed_ledger::Position;
+use policies::PartitionedTopicMetadata;
+use pulsar_proto::TopicName;
+use tokio::sync::oneshot;
+use topics::stats::{PartitionedInternalStats, PartitionedTopicStats, StatsDetail, TopicStats};
+use topics::{Command, SubscriptionStart, TopicRequest};
+
+use crate::neighbours::Errand;
+use crate::serving::{Broker, Creation};
+
+impl Broker {
+    /// `None`: not a partitioned topic (which may exist as another).
+    pub async fn partitioned_metadata(
+        &self,
+        topic: &TopicName,
+    ) -> Result<Option<PartitionedTopicMetadata>, BrokerError> {
+        self.inner().tenancy.partitioned(topic).await
+    }
+
+    /// `AlreadyExists`; `InvalidArgument` for a count that is not allowed; `TopicNotFound` without the namespace.
+    pub async fn create_partitioned_topic(
+        &self,
+        topic: &TopicName,
+        metadata: PartitionedTopicMetadata,
+    ) -> Result<(), BrokerError> {
+        let namespace = self.growing_namespace_of(topic).await?;
+        self.check_partitions(metadata.partitions)?;
+        self.check_free(topic).await?;
+        self.check_room_for_topics(topic, &namespace, metadata.partitions).await?;
+        if !self.inner().tenancy.create_partitioned(topic, &metadata).await? {
+            return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
+        }
+        self.create_partitions(topic, 0, metadata.partitions).await
+    }
+
+    /// Creates partitions that are not there although the metadata promises them. `TopicNotFound`.
+    pub async fn create_missed_partitions(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        match self.partitioned_metadata(topic).await? {
+            Some(metadata) => self.create_partitions(topic, 0, metadata.partitions).await,
+            None => Err(topic_not_found(topic)),
+        }
+    }
+
+    async fn create_partitions(&self, topic: &TopicName, first: u32, end: u32) -> Result<(), BrokerError> {
+        // Those of a non-persistent one come into being with their first client.
+        let end = if topic.is_persistent() { end } else { first };
+        for index in first..end {
+            let partition = topic.partition(index);
+            match self.ask_topic(&partition, Creation::Always, |reply| TopicRequest::Touch { reply }).await {
+                // Its broker creates it for its first client.
+                Err(error) if error.elsewhere.is_some() => self.inner().tenancy.promise(&partition).await?,
+                created => created?,
+            }
+        }
+        Ok(())
+    }
+
+    fn check_partitions(&self, partitions: u32) -> Result<(), BrokerError> {
+        let message = match self.settings().max_partitions_per_topic {
+            _ if partitions == 0 => "Number of partitions should be more than 0".to_owned(),
+            Some(max) if partitions > max => {
+                format!("Number of partitions should be less than or equal to {max}")
+            }
+            Some(_) | None => return Ok(()),
+        };
+        Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message))
+    }
+
+    /// Gives the topic more partitions, with the durable subscriptions of the first one. The same number again creates what
+    /// is missing after a failure. `InvalidArgument` for fewer than now or more than allowed; `AlreadyExists` when the topic
+    /// is not partitioned; `PreconditionFailed` when a topic has the name of a new partition, unless `force`.
+    pub async fn update_partitions(&self, topic: &TopicName, partitions: u32, force: bool) -> Result<(), BrokerError> {
+        let tenancy = &self.inner().tenancy;
+        let Some(metadata) = tenancy.partitioned(topic).await? else {
+            let message = format!("Topic {topic} is not the partitioned topic.");
+            return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, message));
+        };
+        let refuse = |message: String| Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
+        let current = metadata.partitions;
+        if partitions < current {
+            return refuse(format!("Expect partitions {partitions} can't less than current partitions {current}."));
+        }
+        if let Some(max) = self.settings().max_partitions_per_topic.filter(|max| partitions > *max) {
+            return refuse(format!("Expect partitions {partitions} grater than maximum partitions per topic {max}"));
+        }
+        for index in current..partitions {
+            let partition = topic.partition(index);
+            if !force && self.is_stored_or_open(&partition).await? {
+                let message = format!(
+                    "Already have non partition topic {partition} which contains partition suffix '-partition-' and end with \
+                     numeric value smaller than the new number of partition. Update of partitioned topic {topic} could cause \
+                     conflict."
+                );
+                return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+            }
+        }
+        let grow = |metadata: &mut PartitionedTopicMetadata| metadata.partitions = metadata.partitions.max(partitions);
+        if tenancy.change_partitioned(topic, grow).await?.is_none() {
+            return Err(topic_not_found(topic));
+        }
+        if !topic.is_persistent() {
+            return Ok(());
+        }
+        self.create_partitions(topic, 0, partitions).await?;
+        let first = self.topic_stats(&topic.partition(0)).await?;
+        for (name, stats) in first.subscriptions.into_iter().filter(|(_, stats)| stats.is_durable) {
+            // Messages that came before it must not be lost to it.
+            let start = SubscriptionStart { position: Position::EARLIEST, properties: stats.subscription_properties };
+            for index in 1..partitions {
+                match self.create_subscription_with(&topic.partition(index), &name, start.clone()).await {
+                    Err(error) if error.kind != BrokerErrorKind::AlreadyExists => return Err(error),
+                    Ok(()) | Err(_) => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the partitions and the metadata. `TopicNotFound`; `PreconditionFailed` with producers or consumers on any of
+    /// them unless `force`, and nothing is deleted then. A deletion that a crash has cut short goes on.
+    pub async fn delete_partitioned_topic(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
+        let tenancy = &self.inner().tenancy;
+        let Some(metadata) = tenancy.partitioned_or_deleted(topic).await? else { return Err(topic_not_found(topic)) };
+        let partitions: Vec<TopicName> = (0..metadata.partitions).map(|index| topic.partition(index)).collect();
+        if !force {
+            for partition in &partitions {
+                let stats = self.part_stats(partition, StatsDetail::default()).await?;
+                if !stats.publishers.is_empty() || stats.subscriptions.values().any(|one| !one.consumers.is_empty()) {
+                    let message = format!("Topic {partition} has active producers/subscriptions");
+                    return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+                }
+            }
+        }
+        // From here on no partition comes into being because the metadata promises it.
+        tenancy.change_partitioned(topic, |metadata| metadata.deleted = true).await?;
+        for partition in &partitions {
+            match self.delete_topic(partition, force).await {
+                Err(error) if error.kind != BrokerErrorKind::TopicNotFound => {
+                    tenancy.undelete_partitioned(topic).await?;
+                    return Err(error);
+                }
+                Err(_) => tenancy.break_promise(partition).await?,
+                Ok(()) => {}
+            }
+        }
+        // Since the first attempt, a client may have made a topic of this name. They are its own then.
+        if !self.is_stored_or_open(topic).await? {
+            self.delete_schema(topic, true).await?;
+            self.drop_topic_policies(topic).await;
+        }
+        tenancy.delete_partitioned(topic).await
+    }
+
+    /// Closes the topic, or all its partitions, with their clients; they come back and open them again. `TopicNotFound`.
+    pub async fn unload_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        for part in self.parts(topic).await? {
+            let here = self.unload_part(&part).await;
+            self.or_there(&part, here, || Errand::Unload).await?;
+        }
+        Ok(())
+    }
+
+    async fn unload_part(&self, part: &TopicName) -> Result<(), BrokerError> {
+        if let Some(other) = self.other_owner(part).await? {
+            return Err(other);
+        }
+        let (reply, answer) = oneshot::channel();
+        self.shard_of(part).post(Command::Unload { topic: part.clone(), reply });
+        answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
+    }
+
+    /// Of a partition that need not exist yet.
+    async fn part_stats(&self, partition: &TopicName, detail: StatsDetail) -> Result<TopicStats, BrokerError> {
+        if !self.is_stored_or_open(partition).await? {
+            return Ok(TopicStats::default());
+        }
+        match self.topic_stats_with(partition, detail).await {
+            Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(TopicStats::default()),
+            stats => stats,
+        }
+    }
+
+    /// The sum over the partitions, and (`per_partition`) each of them. `TopicNotFound`.
+    pub async fn partitioned_stats(
+        &self,
+        topic: &TopicName,
+        per_partition: bool,
+        detail: StatsDetail,
+    ) -> Result<PartitionedTopicStats, BrokerError> {
+        let Some(metadata) = self.partitioned_metadata(topic).await? else { return Err(topic_not_found(topic)) };
+        let mut all = PartitionedTopicStats::default();
+        for index in 0..metadata.partitions {
+            let partition = topic.partition(index);
+            let stats = self.part_stats(&partition, detail).await?;
+            all.sum.add(&stats);
+            if per_partition {
+                all.partitions.insert(partition.to_string(), stats);
+            }
+        }
+        all.metadata = metadata;
+        Ok(all)
+    }
+
+    /// `TopicNotFound`.
+    pub async fn partitioned_internal_stats(&self, topic: &TopicName) -> Result<PartitionedInternalStats, BrokerError> {
+        let Some(metadata) = self.partitioned_metadata(topic).await? else { return Err(topic_not_found(topic)) };
+        let mut all = PartitionedInternalStats::default();
+        for index in 0..metadata.partitions {
+            let partition = topic.partition(index);
+            if self.is_stored_or_open(&partition).await? {
+                all.partitions.insert(partition.to_string(), self.topic_internal_stats(&partition).await?);
+            }
+        }
+        all.metadata = metadata;
+        Ok(all)
+    }
+}

@@ -1,0 +1,290 @@
+//! Which broker takes a bundle that nobody has: the one that is asked, unless isolation policies or an anti-affinity group speak
+//! against it. Then it tells a better one to, so that whoever asked always hears of a real owner.
+
+mod rules;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_types::{BrokerError, BrokerErrorKind, Bundle, Namespace, WebAddress};
+use policies::{FailureDomain, IsolationPolicies, IsolationPolicy, LocalPolicies};
+use pulsar_proto::{NamespaceName, TopicName};
+use tenancy::{NamespaceEphemeralData, Owner};
+use tokio::time::timeout;
+
+use self::rules::{Patterns, Rivals, Rule};
+use crate::neighbours::asked_at;
+use crate::serving::Broker;
+
+pub use self::rules::Isolation;
+
+/// For the metadata store, and for each broker that is told to take a bundle: clients had better try another one.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Whether a broker looks for a better one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Choice {
+    Open,
+    /// Somebody has chosen this one. It never passes the bundle on, so no request goes round in circles.
+    Made,
+}
+
+impl Broker {
+    /// The topic's namespace and the owner of its bundle, which gets one if it has none.
+    pub(crate) async fn owner(&self, topic: &TopicName) -> Result<(Arc<Namespace>, Owner), BrokerError> {
+        self.owner_by(topic, Choice::Open).await
+    }
+
+    pub(crate) async fn owner_by(
+        &self,
+        topic: &TopicName,
+        choice: Choice,
+    ) -> Result<(Arc<Namespace>, Owner), BrokerError> {
+        let ownership = &self.inner().ownership;
+        loop {
+            let namespace = self.namespace_of(topic).await?;
+            let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
+            if let Some(owner) = ownership.ours(&bundle)? {
+                return Ok((namespace, owner));
+            }
+            // Boxed: it is rare, and every request to a topic would carry its size.
+            if let Some(other) = Box::pin(self.place_elsewhere(topic, &namespace, &bundle, choice)).await? {
+                return Ok((namespace, Owner::Other(other)));
+            }
+            // Bundles of a namespace that is being deleted are given up, and a client that comes back must not bring one here again.
+            if namespace.policies.deleted && !self.is_stored_or_open(topic).await? {
+                return Err(broker_types::topic_not_found(topic));
+            }
+            let owner = ownership.owner(&bundle).await?;
+            // A split that is heard of later than this is seen to by `give_up_split_bundles`.
+            if !self.namespace_of(topic).await?.bundles.divide(&bundle) {
+                return Ok((namespace, owner));
+            }
+            ownership.unload(&bundle).await;
+        }
+    }
+
+    /// `None`: this broker may take it.
+    async fn place_elsewhere(
+        &self,
+        topic: &TopicName,
+        namespace: &Namespace,
+        bundle: &Bundle,
+        choice: Choice,
+    ) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
+        let (config, tenancy, ownership) = (self.config(), &self.inner().tenancy, &self.inner().ownership);
+        let name = topic.namespace();
+        if config.founds_cluster || self.is_heartbeat(&name) {
+            return Ok(None);
+        }
+        if let Some(other) = patiently(ownership.other_owner(bundle)).await? {
+            return Ok(Some(other));
+        }
+        let isolation = self.isolation().await?;
+        let group = namespace.local.apart().filter(|_| choice == Choice::Open);
+        if isolation.0.is_empty() && group.is_none() {
+            return Ok(None);
+        }
+
+        let mut brokers = tenancy.broker_addresses().await?;
+        brokers.entry(config.broker_id.clone()).or_default();
+        let running: Vec<&str> = brokers.keys().map(String::as_str).collect();
+        let mut allowed = isolation.allowed(name.as_str(), &running);
+        allowed.retain(|id| choice == Choice::Open || *id == config.broker_id);
+        let rivals = match group {
+            Some(group) => self.rivals(&name, &group, &brokers).await?,
+            None => Rivals::default(),
+        };
+        // Equally good ones share the bundles.
+        let first = crc32c::crc32c(bundle.to_string().as_bytes()) as usize % allowed.len().max(1);
+        allowed.rotate_left(first);
+        allowed.sort_by_cached_key(|id| (rivals.near(id), *id != config.broker_id));
+
+        let mut reason = "the isolation policies allow none of those that are there".to_owned();
+        for id in allowed {
+            if id == config.broker_id {
+                return Ok(None);
+            }
+            match self.tell_to_take(&brokers[id], topic).await {
+                Ok(()) => {
+                    let changing = || not_ready(format!("the owner of bundle `{bundle}` is changing"));
+                    return ownership.other_owner(bundle).await?.ok_or_else(changing).map(Some);
+                }
+                Err(error) => reason = format!("{id}: {error}"),
+            }
+        }
+        Err(not_ready(format!("no broker takes bundle `{bundle}`: {reason}")))
+    }
+
+    async fn rivals(
+        &self,
+        of: &NamespaceName,
+        group: &str,
+        brokers: &BTreeMap<String, WebAddress>,
+    ) -> Result<Rivals, BrokerError> {
+        let (tenancy, mut rivals) = (&self.inner().tenancy, Rivals::default());
+        for name in tenancy.all_namespaces().await? {
+            let Some(other) = tenancy.namespace(&name).await? else { continue };
+            if name == *of || other.local.apart().as_deref() != Some(group) {
+                continue;
+            }
+            let mut owners = BTreeSet::new();
+            for bundle in other.bundles.all(name.as_str()) {
+                let owner = tenancy.address_of_owner(&bundle).await?;
+                owners.extend(brokers.iter().filter(|(_, at)| Some(*at) == owner.as_ref()).map(|(id, _)| id.clone()));
+            }
+            rivals.at.extend(owners);
+        }
+        if self.config().failure_domains {
+            rivals.domains = tenancy.failure_domains(&self.config().cluster).await?;
+        }
+        Ok(rivals)
+    }
+
+    async fn tell_to_take(&self, broker: &WebAddress, topic: &TopicName) -> Result<(), BrokerError> {
+        let neighbours =
+            self.inner().neighbours.get().ok_or_else(|| not_ready("this broker is starting".to_owned()))?;
+        let url = asked_at(&**neighbours, &broker.url, broker.url_tls.as_deref())?;
+        let taken = timeout(PATIENCE, neighbours.take_bundle(url, topic)).await;
+        taken.map_err(|_| not_ready(format!("the broker at {url} does not answer")))?
+    }
+
+    /// Unloads a bundle and tells a broker to take it, if it has topics. A client that asks another one first wins.
+    ///
+    /// # Errors
+    /// As [`Self::unload_bundle`]; `PreconditionFailed` for a broker that does not run or may not have it.
+    pub async fn move_bundle(&self, namespace: &NamespaceName, range: &str, to: &str) -> Result<(), BrokerError> {
+        let bundle = self.own_bundle(namespace, range).await?;
+        let brokers = self.inner().tenancy.broker_addresses().await?;
+        let running: Vec<&str> = brokers.keys().map(String::as_str).collect();
+        let allowed = self.isolation().await?.allowed(namespace.as_str(), &running);
+        if !allowed.contains(&to) {
+            let message = format!("`{to}` is none of the brokers that can take {bundle}: {}", allowed.join(", "));
+            return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+        }
+        let topic = self.all_topics(namespace).await?.into_iter().find(|topic| bundle.covers(topic));
+        self.inner().ownership.unload(&bundle).await;
+        match topic {
+            Some(topic) if to == self.config().broker_id => drop(self.owner_by(&topic, Choice::Made).await?),
+            Some(topic) => self.tell_to_take(&brokers[to], &topic).await?,
+            None => return Ok(()),
+        }
+        if self.inner().tenancy.address_of_owner(&bundle).await?.is_some_and(|owner| owner != brokers[to]) {
+            let message = format!("a client has brought {bundle} to another broker before `{to}` took it: try again");
+            return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+        }
+        Ok(())
+    }
+
+    /// Of this cluster. While a configuration store of its own is down, bundles find owners by what was read last.
+    pub async fn isolation(&self) -> Result<Arc<Isolation>, BrokerError> {
+        let read = patiently(self.isolation_policies(&self.config().cluster)).await.map(Option::unwrap_or_default);
+        let mut last = self.inner().isolation.lock();
+        if let Some((stored, isolation)) = &*last
+            && read.as_ref().ok().is_none_or(|now| now == stored)
+        {
+            return Ok(isolation.clone());
+        }
+        let stored = read?;
+        let isolation =
+            Arc::new(Isolation::new(&stored, |error| tracing::warn!(%error, "an isolation policy is left out")));
+        *last = Some((stored, isolation.clone()));
+        Ok(isolation)
+    }
+
+    /// `None`: the cluster has never had any.
+    pub async fn isolation_policies(&self, cluster: &str) -> Result<Option<IsolationPolicies>, BrokerError> {
+        self.inner().tenancy.isolation_policies(cluster).await
+    }
+
+    /// Stores it, and unloads the namespaces of its scope. `InvalidArgument` says what is wrong with it.
+    pub async fn set_isolation_policy(
+        &self,
+        cluster: &str,
+        name: &str,
+        policy: &IsolationPolicy,
+    ) -> Result<(), BrokerError> {
+        Rule::new(name, policy)?;
+        if policy.namespaces.is_empty() || policy.primary.is_empty() || policy.min_primaries().is_none() {
+            let message = "it needs `namespaces`, `primary`, and an `auto_failover_policy` of the type `min_available` with the parameters \
+                           `min_limit` and `usage_threshold`";
+            return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
+        }
+        let tenancy = &self.inner().tenancy;
+        let before = tenancy.isolation_policies(cluster).await?.unwrap_or_default();
+        tenancy.set_isolation_policy(cluster, name, Some(policy)).await?;
+        if cluster != self.config().cluster {
+            return Ok(());
+        }
+        let moved = Patterns::moved_by(before.get(name), policy);
+        let mut stayed = Vec::new();
+        for namespace in tenancy.all_namespaces().await?.iter().filter(|namespace| moved.has(namespace.as_str())) {
+            let failed =
+                self.unload_namespace(namespace).await.err().filter(|error| error.kind != BrokerErrorKind::NotFound);
+            stayed.extend(failed.map(|error| format!("{namespace} ({error})")));
+        }
+        if stayed.is_empty() {
+            return Ok(());
+        }
+        Err(not_ready(format!("the policy is stored, but these have yet to be unloaded: {}", stayed.join(", "))))
+    }
+
+    /// Idempotent. Bundles stay where they are.
+    pub async fn delete_isolation_policy(&self, cluster: &str, name: &str) -> Result<(), BrokerError> {
+        self.inner().tenancy.set_isolation_policy(cluster, name, None).await
+    }
+
+    pub async fn failure_domains(&self, cluster: &str) -> Result<BTreeMap<String, FailureDomain>, BrokerError> {
+        self.inner().tenancy.failure_domains(cluster).await
+    }
+
+    /// `AlreadyExists` when one of its brokers stands in another domain.
+    pub async fn set_failure_domain(
+        &self,
+        cluster: &str,
+        name: &str,
+        domain: &FailureDomain,
+    ) -> Result<(), BrokerError> {
+        for (other, has) in self.failure_domains(cluster).await? {
+            let twice: Vec<&str> = has.brokers.intersection(&domain.brokers).map(String::as_str).collect();
+            if other != name && !twice.is_empty() {
+                let message = format!("[{}] already exists in {other}", twice.join(", "));
+                return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, message));
+            }
+        }
+        self.inner().tenancy.set_failure_domain(cluster, name, Some(domain)).await
+    }
+
+    /// `NotFound`.
+    pub async fn delete_failure_domain(&self, cluster: &str, name: &str) -> Result<(), BrokerError> {
+        self.inner().tenancy.set_failure_domain(cluster, name, None).await
+    }
+
+    /// What holds for a namespace in this cluster alone. `NotFound`.
+    pub async fn local_policies(&self, namespace: &NamespaceName) -> Result<LocalPolicies, BrokerError> {
+        Ok(self.known_namespace(namespace).await?.local.clone())
+    }
+
+    /// Reads, changes and writes them (again when somebody else was faster). `NotFound`.
+    pub async fn update_local_policies(
+        &self,
+        namespace: &NamespaceName,
+        change: impl Fn(&mut LocalPolicies) + Sync,
+    ) -> Result<(), BrokerError> {
+        self.known_namespace(namespace).await?;
+        let change = |local: &mut LocalPolicies| {
+            change(local);
+            Ok(())
+        };
+        self.inner().tenancy.update_local_policies(namespace, &change).await
+    }
+}
+
+async fn patiently<T>(read: impl Future<Output = Result<T, BrokerError>>) -> Result<T, BrokerError> {
+    timeout(PATIENCE, read).await.map_err(|_| not_ready("the metadata store does not answer".to_owned()))?
+}
+
+fn not_ready(message: String) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::ServiceNotReady, message)
+}

@@ -1,0 +1,180 @@
+//! Which brokers may have a namespace, and which of them is best. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use policies::{FailureDomain, IsolationPolicies, IsolationPolicy, UnloadScope};
+use regex::Regex;
+
+/// The isolation policies of a cluster, in the order of their names.
+pub struct Isolation(pub Vec<Rule>);
+
+/// One of them, ready to be asked.
+pub struct Rule {
+    pub name: String,
+    namespaces: Patterns,
+    primary: Patterns,
+    secondary: Patterns,
+    min_primaries: usize,
+}
+
+impl Isolation {
+    /// Leaves out those with an expression that cannot be read.
+    pub fn new(policies: &IsolationPolicies, mut unreadable: impl FnMut(BrokerError)) -> Isolation {
+        Isolation(
+            policies
+                .iter()
+                .filter_map(|(name, policy)| Rule::new(name, policy).map_err(&mut unreadable).ok())
+                .collect(),
+        )
+    }
+
+    /// The first that is about the namespace.
+    pub fn of(&self, namespace: &str) -> Option<&Rule> {
+        self.0.iter().find(|rule| rule.namespaces.has(namespace))
+    }
+
+    /// Those of the running brokers that may take its bundles.
+    pub(super) fn allowed<'b>(&self, namespace: &str, running: &[&'b str]) -> Vec<&'b str> {
+        let running = running.iter().copied();
+        let Some(rule) = self.of(namespace) else {
+            return running.filter(|broker| !self.0.iter().any(|rule| rule.is_primary(broker))).collect();
+        };
+        let are_few = running.clone().filter(|broker| rule.is_primary(broker)).count() < rule.min_primaries;
+        running.filter(|broker| rule.is_primary(broker) || are_few && rule.is_secondary(broker)).collect()
+    }
+}
+
+impl Rule {
+    pub(super) fn new(name: &str, policy: &IsolationPolicy) -> Result<Rule, BrokerError> {
+        Ok(Rule {
+            name: name.to_owned(),
+            namespaces: Patterns::new(name, &policy.namespaces)?,
+            primary: Patterns::new(name, &policy.primary)?,
+            secondary: Patterns::new(name, &policy.secondary)?,
+            min_primaries: policy.min_primaries().unwrap_or(1),
+        })
+    }
+
+    pub fn is_primary(&self, broker: &str) -> bool {
+        self.primary.has_broker(broker)
+    }
+
+    pub fn is_secondary(&self, broker: &str) -> bool {
+        self.secondary.has_broker(broker)
+    }
+}
+
+/// Regular expressions, of which one has to match a whole name.
+pub(super) struct Patterns(Vec<Regex>);
+
+impl Patterns {
+    fn new(policy: &str, texts: &[String]) -> Result<Patterns, BrokerError> {
+        let read = |text: &String| {
+            whole(text).ok_or_else(|| {
+                let message =
+                    format!("`{text}` in isolation policy `{policy}` is no regular expression in the syntax of RE2");
+                BrokerError::new(BrokerErrorKind::InvalidArgument, message)
+            })
+        };
+        texts.iter().map(read).collect::<Result<_, _>>().map(Patterns)
+    }
+
+    /// The namespaces that are placed anew when a policy is set. What cannot be read of the old one has placed nothing.
+    pub(super) fn moved_by(old: Option<&IsolationPolicy>, new: &IsolationPolicy) -> Patterns {
+        let before: BTreeSet<&String> = old.iter().flat_map(|old| &old.namespaces).collect();
+        let now: BTreeSet<&String> = new.namespaces.iter().collect();
+        let keeps_brokers =
+            old.is_some_and(|old| BTreeSet::from_iter(&old.primary) == BTreeSet::from_iter(&new.primary));
+        let moved = match new.unload_scope.unwrap_or_default() {
+            UnloadScope::None => BTreeSet::new(),
+            UnloadScope::Changed if keeps_brokers => &before ^ &now,
+            UnloadScope::Changed | UnloadScope::AllMatching => &before | &now,
+        };
+        Patterns(moved.into_iter().filter_map(|text| whole(text)).collect())
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|pattern| pattern.is_match(name))
+    }
+
+    /// By its host, or by host and port.
+    fn has_broker(&self, id: &str) -> bool {
+        self.has(id) || id.rsplit_once(':').is_some_and(|(host, _)| self.has(host))
+    }
+}
+
+fn whole(pattern: &str) -> Option<Regex> {
+    Regex::new(pattern).and_then(|_| Regex::new(&format!("^(?:{pattern})$"))).ok()
+}
+
+/// Where the other namespaces of an anti-affinity group are.
+#[derive(Default)]
+pub(super) struct Rivals {
+    /// Each broker once for every such namespace that it has bundles of.
+    pub(super) at: Vec<String>,
+    /// Brokers that stand in none are one domain together.
+    pub(super) domains: BTreeMap<String, FailureDomain>,
+}
+
+impl Rivals {
+    /// How many are in the broker's domain, and how many at itself: the less the better.
+    pub(super) fn near(&self, broker: &str) -> (usize, usize) {
+        let domain = |broker: &str| self.domains.values().position(|domain| domain.brokers.contains(broker));
+        let in_domain = self.at.iter().filter(|other| domain(other) == domain(broker)).count();
+        (in_domain, self.at.iter().filter(|other| *other == broker).count())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn policy(namespaces: &[&str], primary: &str, scope: &str) -> IsolationPolicy {
+        let failover =
+            json!({"policy_type": "min_available", "parameters": {"min_limit": "2", "usage_threshold": "80"}});
+        let policy = json!({
+            "namespaces": namespaces, "primary": [primary], "secondary": ["s:1"], "auto_failover_policy": failover, "unload_scope": scope,
+        });
+        serde_json::from_value(policy).unwrap()
+    }
+
+    #[test]
+    fn primary_brokers_are_kept_for_their_namespaces() {
+        let of_java = ("j".to_owned(), policy(&["(?!o).*"], "x", "none"));
+        let mut left_out = 0;
+        let isolation =
+            Isolation::new(&[of_java, ("p".to_owned(), policy(&["t/.*"], r"p\d", "none"))].into(), |_| left_out += 1);
+        assert_eq!(left_out, 1);
+        for (namespace, running, expected) in [
+            ("t/n", "p1:1 p2:1 s:1 x:1", "p1:1 p2:1"),
+            ("t/n", "p1:1 p22:1 s:1 s:2", "p1:1 s:1"),
+            ("t/n", "x:1", ""),
+            ("at/n", "p1:1 s:1 x:1", "s:1 x:1"),
+            ("at/n", "p1:1", ""),
+        ] {
+            let running: Vec<&str> = running.split(' ').collect();
+            assert_eq!(isolation.allowed(namespace, &running).join(" "), expected, "{namespace} on {running:?}");
+        }
+    }
+
+    #[test]
+    fn the_scope_says_what_moves() {
+        let old = policy(&["a", "b"], "p", "none");
+        for (primary, scope, expected) in
+            [("p", "changed", "ac"), ("q", "changed", "abc"), ("p", "all_matching", "abc"), ("q", "none", "")]
+        {
+            let moved = Patterns::moved_by(Some(&old), &policy(&["b", "c"], primary, scope));
+            assert_eq!(["a", "b", "c", "d"].into_iter().filter(|name| moved.has(name)).collect::<String>(), expected);
+        }
+    }
+
+    #[test]
+    fn domains_count_before_brokers() {
+        let domains = serde_json::from_value(json!({"one": {"brokers": ["a", "b"]}})).unwrap();
+        let rivals = Rivals { at: ["a", "a", "c"].map(str::to_owned).into(), domains };
+        assert_eq!(["a", "b", "c", "d"].map(|broker| rivals.near(broker)), [(2, 2), (2, 0), (1, 1), (1, 0)]);
+    }
+}

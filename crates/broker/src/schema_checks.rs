@@ -1,0 +1,108 @@
+//! Schemas of topics.
+
+use broker_types::{BrokerError, Schema, SchemaCompatibility, SchemaPlace, SchemaVersion};
+use pulsar_proto::TopicName;
+use schemas::SchemaRules;
+use topics::{NewConsumer, NewProducer, TopicRequest};
+
+use crate::serving::{Broker, Creation};
+
+impl Broker {
+    /// A version by its number, or the newest one; `None` once the schema is deleted.
+    pub async fn schema(&self, topic: &TopicName, version: Option<i64>) -> Result<Option<SchemaVersion>, BrokerError> {
+        self.inner().schemas.version(&topic.schema_id(), version).await
+    }
+
+    /// The versions since the last deletion, oldest first.
+    pub async fn schemas(&self, topic: &TopicName) -> Result<Vec<SchemaVersion>, BrokerError> {
+        self.inner().schemas.versions(&topic.schema_id()).await
+    }
+
+    /// Where the versions are stored, oldest first.
+    pub async fn schema_places(&self, topic: &TopicName) -> Result<Vec<SchemaPlace>, BrokerError> {
+        self.inner().schemas.places(&topic.schema_id()).await
+    }
+
+    /// The version with this definition. `InvalidSchema`.
+    pub async fn schema_version(&self, topic: &TopicName, schema: &Schema) -> Result<Option<i64>, BrokerError> {
+        self.inner().schemas.find(&topic.schema_id(), schema).await
+    }
+
+    /// The strategy for the topic, and whether the schema would be allowed as its next version. `InvalidSchema`.
+    pub async fn schema_compatibility(
+        &self,
+        topic: &TopicName,
+        schema: &Schema,
+    ) -> Result<(SchemaCompatibility, bool), BrokerError> {
+        let strategy = self.schema_rules(topic).await?.compatibility;
+        Ok((strategy, self.inner().schemas.may_follow(&topic.schema_id(), schema, strategy).await?))
+    }
+
+    /// Registers a schema, also for a topic that is not there yet; an administrator may do so when producers may not.
+    /// `InvalidSchema`, `IncompatibleSchema`, `TopicNotFound` without the namespace.
+    pub async fn register_schema(&self, topic: &TopicName, schema: &Schema) -> Result<i64, BrokerError> {
+        let rules = SchemaRules { auto_update: true, ..self.schema_rules(topic).await? };
+        self.inner().schemas.put(&topic.schema_id(), schema, rules).await
+    }
+
+    /// The version of a schema that a client wants to use, as if its producer had brought it. Also `TopicNotFound`.
+    pub async fn get_or_create_schema(&self, topic: &TopicName, schema: &Schema) -> Result<i64, BrokerError> {
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await?;
+        self.add_schema(topic, schema).await
+    }
+
+    /// Deletes the schema: marks it, so that numbers go on, or with `force` removes every trace. The
+    /// number of the mark or of the newest version; `None` without a schema.
+    pub async fn delete_schema(&self, topic: &TopicName, force: bool) -> Result<Option<i64>, BrokerError> {
+        let (schemas, id) = (&self.inner().schemas, topic.schema_id());
+        if force { schemas.delete(&id).await } else { schemas.mark_deleted(&id).await }
+    }
+
+    async fn add_schema(&self, topic: &TopicName, schema: &Schema) -> Result<i64, BrokerError> {
+        let rules = self.schema_rules(topic).await?;
+        self.inner().schemas.put(&topic.schema_id(), schema, rules).await
+    }
+
+    /// The version that a producer's messages will have.
+    pub(super) async fn schema_of_producer(&self, request: &NewProducer) -> Result<Option<i64>, BrokerError> {
+        let topic = &request.topic;
+        let Some(schema) = &request.schema else {
+            let policies = self.effective_policies(topic).await?;
+            if policies.schema_validation_enforced && self.schema(topic, None).await?.is_some() {
+                return Err(BrokerError::new(
+                    broker_types::BrokerErrorKind::IncompatibleSchema,
+                    "Producers cannot connect or send message without a schema to topics with a schema\
+                     when SchemaValidationEnforced is enabled",
+                ));
+            }
+            return Ok(None);
+        };
+        // A topic that may not be there must not leave a schema behind.
+        self.ask_topic(topic, Creation::IfAllowed, |reply| TopicRequest::Touch { reply }).await?;
+        self.add_schema(topic, schema).await.map(Some)
+    }
+
+    /// Checks a consumer's schema, or registers it with a topic that nobody uses yet.
+    pub(super) async fn check_schema_of_consumer(
+        &self,
+        request: &NewConsumer,
+        creation: Creation,
+    ) -> Result<(), BrokerError> {
+        let (topic, Some(schema)) = (&request.topic, &request.schema) else { return Ok(()) };
+        let is_idle = self.ask_topic(topic, creation, |reply| TopicRequest::IsIdle { reply }).await?;
+        if is_idle && self.schema(topic, None).await?.is_none() {
+            return self.add_schema(topic, schema).await.map(drop);
+        }
+        let strategy = self.schema_rules(topic).await?.compatibility;
+        self.inner().schemas.check_consumer(&topic.schema_id(), schema, strategy).await
+    }
+
+    async fn schema_rules(&self, topic: &TopicName) -> Result<SchemaRules, BrokerError> {
+        let policies = self.effective_policies(topic).await?;
+        let own = SchemaCompatibility::from_name(&policies.schema_compatibility);
+        Ok(SchemaRules {
+            compatibility: own.unwrap_or(self.settings().schema_compatibility),
+            auto_update: policies.schema_auto_update,
+        })
+    }
+}

@@ -1,0 +1,125 @@
+//! How a bundle is split. Its owner takes the parts before anybody knows of them, so no topic is open at two brokers; the new
+//! boundaries are the commit; then the whole is unloaded.
+
+use broker_types::{BrokerError, BrokerErrorKind, Bundle, Bundles};
+use policies::{LocalPolicies, Policies};
+use pulsar_proto::{NamespaceName, TopicName};
+use tenancy::Owner;
+use tokio::sync::oneshot;
+
+use crate::serving::Broker;
+
+/// Where a bundle is split.
+#[derive(Clone, Debug)]
+pub enum Cut {
+    InTheMiddle,
+    /// So that both parts have as many topics.
+    BetweenTopics,
+    /// At those of these hashes that lie inside of it.
+    At(Vec<u32>),
+}
+
+impl Broker {
+    /// Nothing changes where there is no place to cut. The parts stay here unless `unload`. Errors as [`Self::unload_bundle`].
+    pub async fn split_bundle(
+        &self,
+        namespace: &NamespaceName,
+        range: &str,
+        cut: Cut,
+        unload: bool,
+    ) -> Result<(), BrokerError> {
+        let bundle = self.own_bundle(namespace, range).await?;
+        let cuts = match cut {
+            Cut::InTheMiddle => vec![bundle.middle()],
+            Cut::At(hashes) => hashes,
+            Cut::BetweenTopics => {
+                let topics = self.all_topics(namespace).await?;
+                let mut hashes: Vec<u32> =
+                    topics.iter().filter(|topic| bundle.covers(topic)).map(TopicName::bundle_hash).collect();
+                hashes.sort_unstable();
+                let (lower, upper) = hashes.split_at(hashes.len() / 2);
+                lower.last().zip(upper.first()).map(|(below, above)| below.midpoint(*above)).into_iter().collect()
+            }
+        };
+        let parts = bundle.parts(cuts);
+        if parts.len() < 2 {
+            return Ok(());
+        }
+        let (broker, namespace, (reply, done)) = (self.clone(), namespace.clone(), oneshot::channel());
+        // Its own task: who asked may go away half-way.
+        self.spawn_on(0, move || async move {
+            let ownership = &broker.inner().ownership;
+            // What was not ours is placed as any bundle that nobody has.
+            let was_ours = matches!(ownership.ours(&bundle), Ok(Some(_)));
+            let split = broker.commit_split(&namespace, &bundle, &parts).await;
+            ownership.unload(&bundle).await;
+            if unload || !was_ours || split.is_err() {
+                for part in &parts {
+                    ownership.unload(part).await;
+                }
+            }
+            let _ = reply.send(split);
+        });
+        done.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
+    }
+
+    async fn commit_split(
+        &self,
+        namespace: &NamespaceName,
+        bundle: &Bundle,
+        parts: &[Bundle],
+    ) -> Result<(), BrokerError> {
+        let changed = || {
+            BrokerError::new(
+                BrokerErrorKind::ServiceNotReady,
+                format!("bundle {bundle} has moved or changed meanwhile"),
+            )
+        };
+        for one in std::iter::once(bundle).chain(parts) {
+            if let Owner::Other(_) = self.inner().ownership.owner(one).await? {
+                return Err(changed());
+            }
+        }
+        let before = self.known_namespace(namespace).await?.bundles.data();
+        let split = |local: &mut LocalPolicies| {
+            let bundles = Bundles::parse(local.bundles.as_ref().unwrap_or(&before)).ok();
+            let bundles = bundles.filter(|bundles| !bundles.divide(bundle)).ok_or_else(changed)?;
+            local.bundles = Some(bundles.with(parts).data());
+            Ok(())
+        };
+        self.inner().tenancy.update_local_policies(namespace, &split).await?;
+        tracing::info!(%bundle, parts = parts.len(), "bundle split");
+        // Tools and brokers of the original read this copy.
+        let now = self.known_namespace(namespace).await?.bundles.data();
+        let copy = |policies: &mut Policies| {
+            policies.bundles = Some(now.clone());
+            Ok(())
+        };
+        self.update_namespace(namespace, copy).await
+    }
+
+    /// A broker that hears of a split late may have taken the whole after its owner had let it go.
+    pub(crate) async fn give_up_split_bundles(&self, name: &NamespaceName) -> Result<(), BrokerError> {
+        for bundle in self.inner().ownership.owned_in(name.as_str()) {
+            if self.inner().tenancy.namespace(name).await?.is_some_and(|now| now.bundles.divide(&bundle)) {
+                let ownership = self.inner().ownership.clone();
+                self.spawn_on(0, move || async move { ownership.unload(&bundle).await });
+            }
+        }
+        Ok(())
+    }
+
+    /// The range of the bundle with the most topics. `NotFound`.
+    pub async fn largest_bundle(&self, namespace: &NamespaceName) -> Result<String, BrokerError> {
+        let (known, topics) = (self.known_namespace(namespace).await?, self.all_topics(namespace).await?);
+        let size = |bundle: &Bundle| topics.iter().filter(|topic| bundle.covers(topic)).count();
+        Ok(known.bundles.all(namespace.as_str()).max_by_key(size).expect("a namespace has a bundle").range())
+    }
+
+    /// Those that are stored, and the non-persistent ones that are open here.
+    pub(crate) async fn all_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
+        let mut topics = self.inner().tenancy.persistent_topics(namespace).await?;
+        topics.extend(self.passing_topics(namespace).await);
+        Ok(topics)
+    }
+}

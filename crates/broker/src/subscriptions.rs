@@ -1,0 +1,444 @@
+//! What the admin doors ask about subscriptions and stored messages. On a partitioned topic a request that means all of it
+//! goes to each partition; one that means a message needs a partition (`NotAllowed`).
+
+use std::collections::BTreeMap;
+
+use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
+use managed_ledger::{Entry, Kept, Position, Scanned};
+use pulsar_proto::TopicName;
+use serde::Deserialize;
+use tenancy::StoredTopicInfo;
+use topics::{EntryChoice, Expiry, LastMessageId, Reply, SeekTo, SubscriptionRequest, SubscriptionStart, TopicRequest};
+use transactions::TxnId;
+
+use crate::neighbours::Errand;
+use crate::serving::{Broker, Creation};
+use crate::stored_message::StoredMessage;
+
+/// Where a subscription is to be set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResetTo {
+    pub position: Position,
+    /// -1: the whole entry. Others only count where acknowledgements of single messages of a batch are kept.
+    pub batch_index: i32,
+    /// The next message is the one behind it.
+    pub excluded: bool,
+}
+
+/// `subscriptionBacklogScanMaxEntries`
+const MAX_SCANNED_ENTRIES: u64 = 10_000;
+
+impl Broker {
+    /// The partitions of a partitioned topic, or the topic itself.
+    pub(super) async fn parts(&self, topic: &TopicName) -> Result<Vec<TopicName>, BrokerError> {
+        Ok(match self.partitioned_metadata(topic).await? {
+            Some(metadata) => (0..metadata.partitions).map(|index| topic.partition(index)).collect(),
+            None => vec![topic.clone()],
+        })
+    }
+
+    /// `NotAllowed` for a partitioned topic, with the text of the operation.
+    async fn check_single(&self, topic: &TopicName, refusal: &str) -> Result<(), BrokerError> {
+        match self.partitioned_metadata(topic).await? {
+            Some(_) => Err(BrokerError::new(BrokerErrorKind::NotAllowed, refusal)),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) async fn ask_subscription<T>(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        request: impl FnOnce(Reply<T>) -> SubscriptionRequest,
+    ) -> Result<T, BrokerError> {
+        let name = subscription.to_owned();
+        let ask = |reply| TopicRequest::Subscription { name, request: request(reply) };
+        self.ask_topic(topic, Creation::Never, ask).await
+    }
+
+    /// Names, sorted; those of a partitioned topic are those of any of its partitions.
+    pub async fn subscriptions(&self, topic: &TopicName) -> Result<Vec<String>, BrokerError> {
+        let mut names = Vec::new();
+        for part in self.parts(topic).await? {
+            let here = self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Subscriptions { reply }).await;
+            names.extend(self.or_there(&part, here, || Errand::Subscriptions).await?);
+        }
+        names.sort_unstable();
+        names.dedup();
+        Ok(names)
+    }
+
+    /// [`Self::create_subscription_with`] without properties.
+    pub async fn create_subscription(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        at: Position,
+    ) -> Result<(), BrokerError> {
+        let start = SubscriptionStart { position: at, properties: Default::default() };
+        self.create_subscription_with(topic, subscription, start).await
+    }
+
+    /// `AlreadyExists` (on a partitioned topic: on each partition). The topic comes into being if that is allowed.
+    pub async fn create_subscription_with(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        start: SubscriptionStart,
+    ) -> Result<(), BrokerError> {
+        let parts = self.parts(topic).await?;
+        let (mut exists, mut error) = (0, None);
+        for part in &parts {
+            let (name, start) = (subscription.to_owned(), start.clone());
+            let errand = || Errand::CreateSubscription { name: name.clone(), start: start.clone() };
+            let ask = |reply| TopicRequest::CreateSubscription { name: name.clone(), start: start.clone(), reply };
+            let here = self.ask_topic(part, Creation::IfAllowed, ask).await;
+            match self.or_there(part, here, errand).await {
+                Err(refused) if refused.kind == BrokerErrorKind::AlreadyExists => {
+                    exists += 1;
+                    if exists == parts.len() {
+                        error = Some(refused);
+                    }
+                }
+                Err(refused) => error = Some(refused),
+                Ok(()) => {}
+            }
+        }
+        error.map_or(Ok(()), Err)
+    }
+
+    /// What it was created with; of a partitioned topic, those of all its partitions.
+    pub async fn subscription_properties(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+    ) -> Result<BTreeMap<String, String>, BrokerError> {
+        let mut properties = BTreeMap::new();
+        for part in self.parts(topic).await? {
+            let ask = |reply| SubscriptionRequest::Properties { reply };
+            let here = self.ask_subscription(&part, subscription, ask).await;
+            let errand = || Errand::SubscriptionProperties { name: subscription.to_owned() };
+            properties.append(&mut self.or_there(&part, here, errand).await?);
+        }
+        Ok(properties)
+    }
+
+    /// Replaces them. Durable on return; `SubscriptionNotFound`.
+    pub async fn set_subscription_properties(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        properties: BTreeMap<String, String>,
+    ) -> Result<(), BrokerError> {
+        for part in self.parts(topic).await? {
+            let ask = |reply| SubscriptionRequest::SetProperties { properties: properties.clone(), reply };
+            let here = self.ask_subscription(&part, subscription, ask).await;
+            let (name, properties) = (subscription.to_owned(), properties.clone());
+            self.or_there(&part, here, || Errand::SetSubscriptionProperties { name, properties }).await?;
+        }
+        Ok(())
+    }
+
+    /// `PreconditionFailed` with consumers unless `force`; `SubscriptionNotFound`.
+    pub async fn delete_subscription(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        force: bool,
+    ) -> Result<(), BrokerError> {
+        for part in self.parts(topic).await? {
+            let ask = |reply| SubscriptionRequest::Delete { force, reply };
+            let here = self.ask_subscription(&part, subscription, ask).await;
+            let errand = || Errand::DeleteSubscription { name: subscription.to_owned(), force };
+            self.or_there(&part, here, errand).await?;
+        }
+        Ok(())
+    }
+
+    /// Acknowledges everything.
+    pub async fn skip_all(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
+        for part in self.parts(topic).await? {
+            let here = self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::SkipAll { reply }).await;
+            self.or_there(&part, here, || Errand::SkipAll { name: subscription.to_owned() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Acknowledges the oldest `entries` that are not acknowledged. `NotAllowed` on a partitioned topic.
+    pub async fn skip(&self, topic: &TopicName, subscription: &str, entries: u64) -> Result<(), BrokerError> {
+        self.check_single(topic, "Skip messages on a partitioned topic is not allowed").await?;
+        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Skip { entries, reply }).await
+    }
+
+    /// Goes to the first message published at that time (Unix milliseconds) or later; consumers are told to reconnect.
+    /// `ConsumerBusy` while somebody else moves it.
+    pub async fn reset_cursor_to_time(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        time_ms: u64,
+    ) -> Result<(), BrokerError> {
+        for part in self.parts(topic).await? {
+            let to = SeekTo::PublishTime(time_ms);
+            let here =
+                self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::Seek { to, reply }).await;
+            self.or_there(&part, here, || Errand::ResetToTime { name: subscription.to_owned(), time_ms }).await?;
+        }
+        Ok(())
+    }
+
+    /// Goes to a message; consumers are told to reconnect. `ConsumerBusy` while somebody else moves it; `NotAllowed` on a
+    /// partitioned topic.
+    pub async fn reset_cursor(&self, topic: &TopicName, subscription: &str, to: ResetTo) -> Result<(), BrokerError> {
+        self.check_single(topic, "Reset-cursor at position is not allowed for partitioned-topic").await?;
+        let to = self.seek_to(topic, to).await?;
+        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Seek { to, reply }).await
+    }
+
+    /// An index inside a batch becomes the set of messages that remain.
+    async fn seek_to(&self, topic: &TopicName, to: ResetTo) -> Result<SeekTo, BrokerError> {
+        let ResetTo { position, batch_index, excluded } = to;
+        let single = [Position::EARLIEST, Position::LATEST].contains(&position);
+        let first = u32::try_from(batch_index).unwrap_or(0) + u32::from(excluded && batch_index >= 0);
+        let entry = if batch_index >= 0 { self.read_entry(topic, EntryChoice::At(position)).await? } else { None };
+        Ok(match entry.map(|entry| entry.facts.messages) {
+            _ if single => SeekTo::Position { position, ack_set: None },
+            Some(count) if first < count => {
+                SeekTo::Position { position, ack_set: (first > 0).then(|| bits(first, count)) }
+            }
+            Some(_) => SeekTo::Position { position: position.next_entry(), ack_set: None },
+            None if excluded => SeekTo::Position { position: position.next_entry(), ack_set: None },
+            None => SeekTo::Position { position, ack_set: None },
+        })
+    }
+
+    /// `AlreadyExists` if there is nothing to expire or it is being done; `SubscriptionNotFound`. By position it is
+    /// `NotAllowed` on a partitioned topic.
+    pub async fn expire_messages(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        expiry: Expiry,
+    ) -> Result<(), BrokerError> {
+        if matches!(expiry, Expiry::Through(_)) {
+            self.check_single(topic, "Expire message at position is not supported for partitioned-topic").await?;
+        }
+        for part in self.parts(topic).await? {
+            let ask = |reply| SubscriptionRequest::Expire { expiry, reply };
+            let here = self.ask_subscription(&part, subscription, ask).await;
+            // By position it is one topic, whose broker is asked by the client itself.
+            let Expiry::OlderThan(age) = expiry else { return here };
+            let errand = || Errand::Expire { name: subscription.to_owned(), older_than_seconds: age.as_secs() };
+            self.or_there(&part, here, errand).await?;
+        }
+        Ok(())
+    }
+
+    /// [`Self::expire_messages`] on each subscription; the first error is told when all are done.
+    pub async fn expire_all_messages(&self, topic: &TopicName, expiry: Expiry) -> Result<(), BrokerError> {
+        let mut error = None;
+        for part in self.parts(topic).await? {
+            for name in self.subscriptions(&part).await? {
+                error = error.or(self.expire_messages(&part, &name, expiry).await.err());
+            }
+        }
+        error.map_or(Ok(()), Err)
+    }
+
+    /// The `n`th message that is not acknowledged, counted from 1; `None` if there are fewer. A subscription that is not there has
+    /// acknowledged none; it does not come into being by the question.
+    pub async fn peek(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        n: u64,
+    ) -> Result<Option<StoredMessage>, BrokerError> {
+        self.check_single(topic, "Peek messages on a partitioned topic is not allowed").await?;
+        let entry = self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Peek { n, reply }).await;
+        let entry = match entry {
+            Err(error) if error.kind == BrokerErrorKind::SubscriptionNotFound => {
+                self.read_entry(topic, EntryChoice::Nth(n)).await?
+            }
+            entry => entry?,
+        };
+        self.stored_message(topic, entry).await
+    }
+
+    /// `None` if it is not (or no longer) there.
+    pub async fn message(&self, topic: &TopicName, position: Position) -> Result<Option<StoredMessage>, BrokerError> {
+        let entry = self.read_entry(topic, EntryChoice::At(position)).await?;
+        self.stored_message(topic, entry).await
+    }
+
+    /// The `n`th message of all, counted from 1 from the oldest or the newest one. `PreconditionFailed` without any.
+    pub async fn examine_message(
+        &self,
+        topic: &TopicName,
+        n: u64,
+        from_oldest: bool,
+    ) -> Result<Option<StoredMessage>, BrokerError> {
+        let refusal = "Examine messages on a partitioned topic is not allowed, please try examine message on specific topic partition";
+        self.check_single(topic, refusal).await?;
+        if self.read_entry(topic, EntryChoice::Nth(1)).await?.is_none() {
+            let message = "Could not examine messages due to the total message is zero";
+            return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+        }
+        let which = if from_oldest { EntryChoice::Nth(n) } else { EntryChoice::NthFromEnd(n) };
+        let entry = self.read_entry(topic, which).await?;
+        self.stored_message(topic, entry).await
+    }
+
+    async fn read_entry(&self, topic: &TopicName, which: EntryChoice) -> Result<Option<Entry>, BrokerError> {
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Entry { which, reply }).await
+    }
+
+    async fn stored_message(
+        &self,
+        topic: &TopicName,
+        entry: Option<Entry>,
+    ) -> Result<Option<StoredMessage>, BrokerError> {
+        // Producers may send more than that before compression.
+        let max_bytes = self.config().max_message_bytes * 8;
+        let Some(entry) = entry else { return Ok(None) };
+        let mut message = StoredMessage::of(&entry, max_bytes)?;
+        let about = message.metadata.txnid_most_bits.zip(message.metadata.txnid_least_bits);
+        let about = about.map(|(coordinator, sequence)| TxnId::new(coordinator, sequence));
+        let ask = |reply| TopicRequest::Transactions { about, from: about.map(|_| entry.position), reply };
+        let known = self.ask_topic(topic, Creation::Never, ask).await?;
+        (message.is_aborted, message.is_held_back) = (known.is_aborted, entry.position > known.last_readable);
+        Ok(Some(message))
+    }
+
+    /// The first message published at that time (Unix milliseconds) or later; where the next one will lie, if there is none.
+    pub async fn message_id_by_time(&self, topic: &TopicName, at_ms: u64) -> Result<Position, BrokerError> {
+        let refusal = "Get message ID by timestamp on a partitioned topic is not allowed, please try do it on specific topic partition";
+        self.check_single(topic, refusal).await?;
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::FindPublished { at_ms, reply }).await
+    }
+
+    /// (-1,-1) when there is none.
+    pub async fn last_message_id(&self, topic: &TopicName) -> Result<LastMessageId, BrokerError> {
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::LastMessageId { reply }).await
+    }
+
+    /// Counts what a backlog holds from a position on, at most its first 10 000 entries, by reading it.
+    pub async fn analyze_backlog(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        from: Position,
+    ) -> Result<Scanned, BrokerError> {
+        let refusal =
+            "Analyze backlog on a partitioned topic is not allowed, please try do it on specific topic partition";
+        self.check_single(topic, refusal).await?;
+        let ask = |reply| SubscriptionRequest::Scan { from, max_entries: MAX_SCANNED_ENTRIES, reply };
+        self.ask_subscription(topic, subscription, ask).await
+    }
+
+    /// What is stored of a topic, without opening it; `TopicNotFound`. Of a partitioned one, of each partition there is.
+    pub async fn stored_info(&self, topic: &TopicName) -> Result<StoredTopicInfo, BrokerError> {
+        let tenancy = &self.inner().tenancy;
+        if self.partitioned_metadata(topic).await?.is_none() {
+            return tenancy.stored_info(topic).await?.ok_or_else(|| topic_not_found(topic));
+        }
+        let mut partitions = BTreeMap::new();
+        for part in self.parts(topic).await? {
+            partitions.extend(tenancy.stored_info(&part).await?.map(|info| (part.to_string(), info)));
+        }
+        Ok(StoredTopicInfo { partitions: Some(partitions), ..StoredTopicInfo::default() })
+    }
+
+    /// Deletes ledgers that are consumed and that retention does not keep, now and not within a second.
+    pub async fn trim_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        for part in self.parts(topic).await? {
+            let ask = |reply| TopicRequest::Trim { kept: Kept::Retained, reply };
+            let here = self.ask_topic(&part, Creation::Never, ask).await;
+            self.or_there(&part, here, || Errand::Trim).await?;
+        }
+        Ok(())
+    }
+
+    /// Acknowledges everything on all subscriptions, and deletes what is stored, whatever retention says. The ledger that takes the
+    /// messages stays, with what is in it, and so does a compacted one.
+    pub async fn truncate_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        check_not_of_system(topic, "Truncation")?;
+        for part in self.parts(topic).await? {
+            let here = self.truncate_here(&part).await;
+            self.or_there(&part, here, || Errand::Truncate).await?;
+        }
+        Ok(())
+    }
+
+    async fn truncate_here(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let names = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Subscriptions { reply }).await?;
+        for name in names {
+            match self.ask_subscription(topic, &name, |reply| SubscriptionRequest::SkipAll { reply }).await {
+                // It has gone meanwhile, and holds nothing back.
+                Err(error) if error.kind == BrokerErrorKind::SubscriptionNotFound => {}
+                result => result?,
+            }
+        }
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::SkipUncompacted { reply }).await?;
+        let ask = |reply| TopicRequest::Trim { kept: Kept::Unconsumed, reply };
+        self.ask_topic(topic, Creation::Never, ask).await
+    }
+
+    /// Ends the topic for good; answers with its last entry, entry -1 if there is none. Durable on return; idempotent.
+    /// `NotAllowed` for a partitioned topic.
+    pub async fn terminate_topic(&self, topic: &TopicName) -> Result<Position, BrokerError> {
+        check_not_of_system(topic, "Termination")?;
+        self.check_single(topic, "Termination of a partitioned topic is not allowed").await?;
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Terminate { reply }).await
+    }
+
+    /// Ends each partition, in order; `TopicNotFound` if it is not partitioned.
+    pub async fn terminate_partitions(&self, topic: &TopicName) -> Result<Vec<Position>, BrokerError> {
+        let Some(metadata) = self.partitioned_metadata(topic).await? else {
+            return Err(topic_not_found(topic));
+        };
+        let mut ends = Vec::new();
+        for index in 0..metadata.partitions {
+            let partition = topic.partition(index);
+            let here = self.terminate_topic(&partition).await;
+            let here = here.map(|end| End { ledger_id: end.ledger.0, entry_id: end.entry.0 });
+            let End { ledger_id, entry_id } = self.or_there(&partition, here, || Errand::Terminate).await?;
+            ends.push(Position::new(ledger_id, entry_id));
+        }
+        Ok(ends)
+    }
+}
+
+/// A position as the admin REST writes it.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct End {
+    ledger_id: i64,
+    entry_id: i64,
+}
+
+/// A bit set of `first..end`.
+fn bits(first: u32, end: u32) -> Box<[i64]> {
+    let mut words = vec![0u64; end.div_ceil(64) as usize];
+    (first..end).for_each(|bit| words[bit as usize / 64] |= 1 << (bit % 64));
+    words.into_iter().map(|word| word as i64).collect()
+}
+
+/// Brokers could not go on with their policies or transactions.
+fn check_not_of_system(topic: &TopicName, what: &str) -> Result<(), BrokerError> {
+    if broker_types::is_system(topic) {
+        return Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("{what} of a system topic is not allowed")));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bit_sets_are_java_s() {
+        assert_eq!(*bits(0, 3), [0b111]);
+        assert_eq!(*bits(2, 5), [0b11100]);
+        assert_eq!(*bits(63, 66), [i64::MIN, 0b11]);
+    }
+}

@@ -1,0 +1,229 @@
+//! Reads the events of a namespace from the beginning, and what comes after them, for as long as it has topics here.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use ledger::Chain;
+use managed_ledger::Position;
+use policies::events::TopicPoliciesTable;
+use pulsar_proto::{NamespaceName, TopicName};
+use tenancy::{NamespaceEphemeralData, Owner};
+use topics::{ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing, Peer, SubscriptionType};
+
+use super::events::{Schemas, StoredEvent, position};
+use super::{Followed, Progress, change_events};
+use crate::serving::Broker;
+
+/// Who takes the topic over gets the time to do so.
+const RETURN_AFTER: Duration = Duration::from_millis(300);
+
+/// While nothing comes from another broker: it may not have the topic any more.
+const LOOK_AROUND: Duration = Duration::from_secs(1);
+
+/// Messages on their way.
+const PERMITS: u32 = 100;
+
+impl Broker {
+    pub(super) async fn follow(self, name: NamespaceName, followed: Arc<Followed>) {
+        // Both may be dropped at any time: whatever was read stays in force.
+        tokio::select! {
+            () = self.keep_following(&name, &followed) => {}
+            () = followed.over.notified() => {}
+        }
+    }
+
+    async fn keep_following(&self, name: &NamespaceName, followed: &Followed) {
+        let Ok(topic) = change_events(name) else { return };
+        let mut failures = 0;
+        loop {
+            // Before the look: whoever creates the topic after it is noticed.
+            let mut changes = self.inner().tenancy.watch_topic(&topic);
+            let result = match self.inner().tenancy.managed_ledger_exists(&topic).await {
+                Ok(true) => self.read_events(&topic, followed).await,
+                Ok(false) => {
+                    // Nobody has set anything in this namespace, which is the rule.
+                    self.begin_anew(name, TopicPoliciesTable::default(), Position::EARLIEST, followed);
+                    if changes.next().await.is_none() {
+                        return;
+                    }
+                    continue;
+                }
+                Err(error) => Err(error),
+            };
+            failures = if result.is_ok() { 0 } else { failures + 1 };
+            if let Err(error) = result
+                && failures % 10 == 3
+            {
+                // Brokers come and go: only what lasts is worth a line.
+                tracing::error!(%topic, error = %Chain(&error), "cannot read the policies of topics: what was known stays in force");
+            }
+            tokio::time::sleep(RETURN_AFTER * (failures + 1).min(20)).await;
+        }
+    }
+
+    /// Puts everything in force that was read from the beginning to `read_to`.
+    fn begin_anew(&self, name: &NamespaceName, table: TopicPoliciesTable, read_to: Position, followed: &Followed) {
+        let is_news = followed.in_force.set_topics(table);
+        followed.progress.send_replace(Progress::ReadTo(read_to));
+        if is_news {
+            // Topics that did not wait for it are told together.
+            let _ = self.inner().followed.news.send(name.clone());
+        }
+    }
+
+    /// Returns when the topic moves.
+    async fn read_events(&self, topic: &TopicName, followed: &Followed) -> Result<(), BrokerError> {
+        let name = topic.namespace();
+        let mut source = match self.owner(topic).await? {
+            (_, Owner::Us { .. }) => Source::here(self, topic).await?,
+            (_, Owner::Other(owner)) => Source::there(self, topic, owner).await?,
+        };
+        let end = Some(source.end().await?).filter(|end| end.entry.0 >= 0).unwrap_or(Position::EARLIEST);
+        let mut schemas = Schemas::default();
+        // Until the end is reached, what was known before stays in force.
+        let mut table = Some(TopicPoliciesTable::default());
+        let mut read_to = Position::EARLIEST;
+        loop {
+            if read_to >= end
+                && let Some(table) = table.take()
+            {
+                self.begin_anew(&name, table, read_to, followed);
+            }
+            let Some((position, messages)) = source.next(self, topic).await? else { return Ok(()) };
+            for message in messages {
+                let schema = self.schema_of_events(topic, message.schema_version, &mut schemas).await?;
+                let (key, value) = (message.key.as_str(), message.value.as_deref());
+                let applied = match &mut table {
+                    Some(table) => table.apply(key, value, &schema),
+                    None => followed.in_force.apply(key, value, &schema),
+                };
+                match applied {
+                    Ok(Some(changed)) if table.is_none() => self.tell_topic(&changed, followed),
+                    Ok(_) => {}
+                    // The others must not suffer: what was set before stays in force for this topic.
+                    Err(error) => {
+                        tracing::error!(%topic, %position, key, error = %Chain(&error), "cannot understand an event about the policies of a topic: skipping it");
+                    }
+                }
+            }
+            read_to = position;
+            if table.is_none() {
+                followed.progress.send_replace(Progress::ReadTo(read_to));
+            }
+        }
+    }
+}
+
+/// Where the events come from.
+enum Source {
+    Here { consumer: ConsumerHandle, outbox: Arc<Outbox>, arrived: VecDeque<Outgoing> },
+    There { reader: client::Reader, owner: Arc<NamespaceEphemeralData> },
+}
+
+impl Source {
+    async fn here(broker: &Broker, topic: &TopicName) -> Result<Self, BrokerError> {
+        let outbox = broker.new_outbox();
+        let consumer = broker.subscribe(reader(topic, &outbox)).await?;
+        consumer.flow(PERMITS);
+        Ok(Source::Here { consumer, outbox, arrived: VecDeque::new() })
+    }
+
+    async fn there(
+        broker: &Broker,
+        topic: &TopicName,
+        owner: Arc<NamespaceEphemeralData>,
+    ) -> Result<Self, BrokerError> {
+        let options = client::ReaderOptions { receiver_queue: PERMITS, read_compacted: true, name: None };
+        let opened = broker.client_of(&owner)?.reader(topic.as_str(), client::StartPosition::Earliest, options).await;
+        Ok(Source::There { reader: opened.map_err(|error| cannot_read(&owner, &error))?, owner })
+    }
+
+    /// The last message there is now.
+    async fn end(&self) -> Result<Position, BrokerError> {
+        match self {
+            Source::Here { consumer, .. } => Ok(consumer.last_message_id().await?.position),
+            Source::There { reader, owner } => {
+                let last = reader.last_message_id().await;
+                Ok(position(last.map_err(|error| cannot_read(owner, &error))?))
+            }
+        }
+    }
+
+    /// The messages of the next entry; `None`: the topic moves.
+    async fn next(
+        &mut self,
+        broker: &Broker,
+        topic: &TopicName,
+    ) -> Result<Option<(Position, Vec<StoredEvent>)>, BrokerError> {
+        match self {
+            Source::Here { consumer, outbox, arrived } => loop {
+                match arrived.pop_front() {
+                    Some(Outgoing::Message(message)) => {
+                        consumer.flow(1);
+                        return Ok(Some((message.position, broker.events_in(topic, message.entry))));
+                    }
+                    Some(Outgoing::CloseConsumer { .. }) => return Ok(None),
+                    Some(_) => {}
+                    None => {
+                        let mut items = Vec::new();
+                        outbox.take(&mut items);
+                        if items.is_empty() {
+                            outbox.ready().await;
+                        }
+                        items.iter().for_each(|item| outbox.written(item.weight()));
+                        arrived.extend(items);
+                    }
+                }
+            },
+            Source::There { reader, owner } => loop {
+                match tokio::time::timeout(LOOK_AROUND, reader.next()).await {
+                    Ok(message) => {
+                        let message = message.map_err(|error| cannot_read(owner, &error))?;
+                        let at = position(message.id().id());
+                        let (key, value) = (message.key, (!message.is_null).then_some(message.payload));
+                        let event = key.map(|key| StoredEvent { key, value, schema_version: message.schema_version });
+                        return Ok(Some((at, event.into_iter().collect())));
+                    }
+                    // The reader would look for the topic at a broker that may be gone.
+                    Err(_) => match broker.owner(topic).await? {
+                        (_, Owner::Other(now)) if now.native_url == owner.native_url => {}
+                        _ => return Ok(None),
+                    },
+                }
+            },
+        }
+    }
+}
+
+fn cannot_read(owner: &NamespaceEphemeralData, error: &dyn std::error::Error) -> BrokerError {
+    let message = format!("cannot read it at {}: {}", owner.native_url, Chain(error));
+    BrokerError::new(BrokerErrorKind::Unknown, message)
+}
+
+fn reader(topic: &TopicName, outbox: &Arc<Outbox>) -> NewConsumer {
+    NewConsumer {
+        topic: topic.clone(),
+        subscription: format!("__system_reader-{}", outbox.id()),
+        sub_type: SubscriptionType::Exclusive,
+        consumer_id: 0,
+        name: "topic-policies".to_owned(),
+        priority_level: 0,
+        durable: false,
+        start_at: Some(Position::EARLIEST),
+        initial_position: InitialPosition::Earliest,
+        start_rollback: None,
+        // Older events may be in the compacted part only.
+        read_compacted: true,
+        force_topic_creation: false,
+        consumer_epoch: None,
+        key_shared: Default::default(),
+        metadata: Default::default(),
+        schema: None,
+        takes_any_schema: true,
+        subscription_properties: Default::default(),
+        peer: Peer::default(),
+        outbox: outbox.clone(),
+    }
+}

@@ -1,0 +1,252 @@
+//! The shell of a coordinator: gives it the clock, its log, and a way to the topics.
+
+use std::collections::HashMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use ledger::Chain;
+use managed_ledger::Position;
+use pulsar_proto::TopicName;
+use pulsar_proto::transaction::TxnId;
+use tokio::sync::{mpsc, oneshot};
+use topics::TopicRequest;
+use transactions::Coordinator;
+use transactions::coordinator::{Effect, Event, Participant, Refusal, Request, RequestId, Status};
+use transactions::formats::transaction_log;
+
+use super::record_log::{Found, RecordLog};
+use super::{ActiveTransaction, CoordinatorStats, log_of};
+use crate::serving::{Broker, Creation};
+
+/// The node of the log names an id so far ahead that none has been given out behind it. It stays when all records are gone.
+const RESERVED: u64 = 1 << 20;
+
+/// What comes back to a coordinator from its own tasks.
+enum News {
+    Told(TxnId, Participant, bool),
+    /// Ids below that may be given out; `None`: that could not be written.
+    Reserved(Option<u64>),
+}
+
+/// A question for a coordinator.
+pub(super) enum Asked {
+    Request { what: Request, reply: oneshot::Sender<Result<TxnId, Refusal>> },
+    Stats(oneshot::Sender<CoordinatorStats>),
+    Active(oneshot::Sender<Vec<ActiveTransaction>>),
+}
+
+pub(super) struct Coordinating {
+    broker: Broker,
+    id: u64,
+    core: Coordinator,
+    log: RecordLog,
+    /// What follows from the log.
+    effects: Vec<Effect>,
+    waiting: HashMap<RequestId, oneshot::Sender<Result<TxnId, Refusal>>>,
+    requests: u64,
+    topic: TopicName,
+    /// Below that ids may be given out.
+    reserved: u64,
+    is_reserving: bool,
+    recovered_ms: (u64, u64),
+}
+
+impl Coordinating {
+    /// Reads the log.
+    pub(super) async fn begin(broker: &Broker, id: u64, max_active: Option<usize>) -> Result<Self, BrokerError> {
+        let (topic, began_ms) = (log_of(id), unix_ms());
+        let Found { log, needed, last } = RecordLog::open(broker, &topic, transaction_log::CURSOR).await?;
+        let read = |entry: &[u8], at: &str| {
+            transaction_log::read(entry).map_err(|error| {
+                let message = format!("cannot understand record {at} of {topic}: {}", Chain(&error));
+                BrokerError::new(BrokerErrorKind::Metadata, message)
+            })
+        };
+        let newest = match &last {
+            Some(entry) => read(entry, "at the end")?.iter().map(|record| record.newest).max(),
+            None => {
+                let properties = broker.ask_topic(&topic, Creation::Never, |reply| TopicRequest::Properties { reply });
+                let properties = properties.await?;
+                properties.get(transaction_log::NEWEST_PROPERTY).and_then(|newest| newest.parse().ok())
+            }
+        };
+        let mut core = Coordinator::new(id, max_active, newest);
+        let mut forgotten: Vec<Position> = Vec::new();
+        for (position, entry) in &needed {
+            let at = transactions::Position::new(position.ledger.0, position.entry.0);
+            let records = read(entry, &position.to_string())?;
+            if records.len() > 1 {
+                // Entries are forgotten whole: a part of one transaction would go with another.
+                let message = format!(
+                    "entry {position} of {topic} holds several records (transactionLogBatchedWriteEnabled): let the broker that \
+                     wrote it end its transactions first"
+                );
+                return Err(BrokerError::new(BrokerErrorKind::Metadata, message));
+            }
+            for record in records {
+                forgotten.extend(core.replay(record, at).into_iter().map(position_of));
+            }
+        }
+        let reserved = core.newest().map_or(0, |newest| newest + 1) + RESERVED;
+        reserve(broker, &topic, reserved).await?;
+        broker.inner().coordinators.given_out.lock().note(id, core.newest());
+        let mut effects = Vec::new();
+        core.recovered(unix_ms(), &mut effects);
+        if !forgotten.is_empty() {
+            log.forget(forgotten);
+        }
+        tracing::info!(coordinator = id, open = core.active().count(), "coordinator of transactions begins");
+        let (broker, waiting) = (broker.clone(), HashMap::new());
+        Ok(Self {
+            broker,
+            id,
+            core,
+            log,
+            effects,
+            waiting,
+            requests: 0,
+            topic,
+            reserved,
+            is_reserving: false,
+            recovered_ms: (began_ms, unix_ms()),
+        })
+    }
+
+    /// Ends with its log: whoever asks then begins anew.
+    pub(super) async fn run(mut self, mut asked: mpsc::Receiver<Asked>) {
+        let (tell, mut told) = mpsc::unbounded_channel();
+        self.perform(&tell);
+        // One timer for all turns, which is only ever put forward: a transaction that ends in time costs none.
+        let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut alarm_ms = None;
+        while self.core.newest().is_none_or(|newest| newest < self.reserved) {
+            self.reserve_more(&tell);
+            if let Some(due_ms) =
+                self.core.next_time_ms().filter(|due_ms| alarm_ms.is_none_or(|set_ms| *due_ms < set_ms))
+            {
+                alarm_ms = Some(due_ms);
+                // The wall clock may jump.
+                let wait_ms = due_ms.saturating_sub(unix_ms()).min(60_000);
+                alarm.set(tokio::time::sleep(Duration::from_millis(wait_ms)));
+            }
+            // No order matters. None of them loses anything when it is dropped.
+            let event = tokio::select! {
+                written = self.log.next() => match written {
+                    Ok(position) => Event::Written(transactions::Position::new(position.ledger.0, position.entry.0)),
+                    Err(error) => {
+                        tracing::info!(coordinator = self.id, %error, "coordinator of transactions ends: it begins anew when somebody asks for it");
+                        break;
+                    }
+                },
+                Some(news) = told.recv() => match news {
+                    News::Told(id, participant, knows) => Event::Told { id, participant, knows },
+                    News::Reserved(reserved) => {
+                        self.is_reserving = false;
+                        self.reserved = reserved.unwrap_or(self.reserved);
+                        continue;
+                    }
+                },
+                Some(asked) = asked.recv() => match self.event_of(asked) {
+                    Some(event) => event,
+                    None => continue,
+                },
+                () = alarm.as_mut(), if alarm_ms.is_some() => {
+                    alarm_ms = None;
+                    Event::TimePasses
+                }
+            };
+            self.core.on_event(unix_ms(), event, &mut self.effects);
+            self.perform(&tell);
+        }
+        self.core.on_event(unix_ms(), Event::LogLost, &mut self.effects);
+        self.perform(&tell);
+    }
+
+    /// `None`: it changes nothing, and is answered.
+    fn event_of(&mut self, asked: Asked) -> Option<Event> {
+        let active = self.core.active().filter(|one| !matches!(one.status, Status::Committed | Status::Aborted));
+        match asked {
+            Asked::Request { what, reply } => {
+                self.requests += 1;
+                let request = RequestId(self.requests);
+                self.waiting.insert(request, reply);
+                return Some(Event::Asked { request, what });
+            }
+            Asked::Stats(reply) => {
+                let _ = reply.send(CoordinatorStats {
+                    newest: self.core.newest(),
+                    oldest: self.core.oldest(),
+                    active: active.count() as u64,
+                    counters: self.core.counters,
+                    recovered_ms: self.recovered_ms,
+                });
+            }
+            Asked::Active(reply) => {
+                let now_ms = unix_ms();
+                let all = active.map(|one| ActiveTransaction {
+                    id: one.id,
+                    status: one.status,
+                    owner: one.owner.map(Into::into),
+                    opened_ms: one.opened_ms,
+                    age_ms: now_ms.saturating_sub(one.opened_ms),
+                    ttl_ms: one.ttl_ms,
+                    participants: one.participants.iter().cloned().collect(),
+                });
+                drop(reply.send(all.collect()));
+            }
+        }
+        None
+    }
+
+    /// Long before the reserved ids are used up.
+    fn reserve_more(&mut self, tell: &mpsc::UnboundedSender<News>) {
+        let is_enough = self.core.newest().is_none_or(|newest| newest + RESERVED / 2 < self.reserved);
+        if is_enough || std::mem::replace(&mut self.is_reserving, true) {
+            return;
+        }
+        let (broker, topic, tell) = (self.broker.clone(), self.topic.clone(), tell.clone());
+        let reserved = self.reserved + RESERVED;
+        // Ends with the topic's answer, or with the topic.
+        drop(tokio::task::spawn_local(async move {
+            let result = reserve(&broker, &topic, reserved).await;
+            let _ = tell.send(News::Reserved(result.is_ok().then_some(reserved)));
+        }));
+    }
+
+    fn perform(&mut self, tell: &mpsc::UnboundedSender<News>) {
+        for effect in self.effects.drain(..) {
+            match effect {
+                Effect::Write(record) => self.log.write(transaction_log::write(&record)),
+                Effect::Forget(records) => self.log.forget(records.into_iter().map(position_of)),
+                Effect::Answer { request, result } => {
+                    self.broker.inner().coordinators.given_out.lock().note(self.id, self.core.newest());
+                    // Who asked may have gone.
+                    self.waiting.remove(&request).map(|reply| reply.send(result));
+                }
+                Effect::Tell { id, participant, outcome, oldest } => {
+                    let (broker, tell) = (self.broker.clone(), tell.clone());
+                    // Ends with the topic's answer, or with the topic.
+                    drop(tokio::task::spawn_local(async move {
+                        let knows = broker.tell_participant(&participant, id, outcome, oldest).await;
+                        // Without a coordinator its next one asks again.
+                        let _ = tell.send(News::Told(id, participant, knows));
+                    }));
+                }
+            }
+        }
+    }
+}
+
+async fn reserve(broker: &Broker, log: &TopicName, reserved: u64) -> Result<(), BrokerError> {
+    let changes = vec![(transaction_log::NEWEST_PROPERTY.to_owned(), Some(reserved.to_string()))];
+    broker.ask_topic(log, Creation::Never, |reply| TopicRequest::ChangeProperties { changes, reply }).await
+}
+
+fn position_of(position: transactions::Position) -> Position {
+    Position::new(position.ledger, position.entry)
+}
+
+#[expect(clippy::disallowed_methods, reason = "the shell reads the clock for its core")]
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}

@@ -1,0 +1,43 @@
+//! Which ids of transactions exist. Nobody would ever end one that does not, and readers would wait for it.
+
+use std::collections::HashMap;
+
+use pulsar_proto::transaction::TxnId;
+
+/// What a broker knows that has all coordinators, and always had.
+#[derive(Default)]
+pub(super) struct GivenOut {
+    /// By coordinator: the newest sequence.
+    newest: HashMap<u64, Option<u64>>,
+    /// Coordinators that are not named have no log.
+    pub(super) is_complete: bool,
+}
+
+impl GivenOut {
+    /// To be called before a client hears of the sequence.
+    pub(super) fn note(&mut self, coordinator: u64, newest: Option<u64>) {
+        let known = self.newest.entry(coordinator).or_default();
+        *known = newest.max(*known);
+    }
+
+    pub(super) fn may_have(&self, id: TxnId) -> bool {
+        self.newest.get(&id.coordinator).map_or(!self.is_complete, |newest| Some(id.sequence) <= *newest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_may_exist_until_it_is_known_not_to() {
+        let mut known = GivenOut::default();
+        let ids = [(0, 7), (0, 8), (1, 0), (2, 0)].map(|(coordinator, sequence)| TxnId::new(coordinator, sequence));
+        assert_eq!(ids.map(|id| known.may_have(id)), [true; 4]);
+        known.note(0, Some(7));
+        known.note(1, None);
+        assert_eq!(ids.map(|id| known.may_have(id)), [true, false, false, true]);
+        known.is_complete = true;
+        assert_eq!(ids.map(|id| known.may_have(id)), [true, false, false, false]);
+    }
+}

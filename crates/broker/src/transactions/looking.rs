@@ -1,0 +1,108 @@
+//! What operators want to know about transactions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::Position;
+use pulsar_proto::TopicName;
+use tokio::sync::oneshot;
+use topics::stats::{BufferStats, LogStats, MessageState, PendingAckStats};
+use topics::{SubscriptionRequest, TopicRequest};
+use transactions::TxnId;
+use transactions::coordinator::{Counters, Participant, Status};
+
+use super::coordinating::Asked;
+use super::log_of;
+use crate::serving::{Broker, Creation};
+
+#[derive(Clone, Debug)]
+pub struct CoordinatorStats {
+    /// The newest sequence that was given out.
+    pub newest: Option<u64>,
+    /// Every transaction with a smaller sequence is over everywhere.
+    pub oldest: u64,
+    pub active: u64,
+    pub counters: Counters,
+    /// When the reading of its log began and ended, in Unix milliseconds.
+    pub recovered_ms: (u64, u64),
+}
+
+/// One that is open, or ends.
+#[derive(Clone, Debug)]
+pub struct ActiveTransaction {
+    pub id: TxnId,
+    pub status: Status,
+    pub owner: Option<Arc<str>>,
+    pub opened_ms: u64,
+    pub age_ms: u64,
+    pub ttl_ms: u64,
+    pub participants: Vec<Participant>,
+}
+
+impl Broker {
+    /// Errors as [`Self::connect_coordinator`].
+    pub async fn coordinator_stats(&self, id: u64) -> Result<CoordinatorStats, BrokerError> {
+        self.connect_coordinator(id).await?;
+        self.look_at_coordinator(id, Asked::Stats).await
+    }
+
+    /// Oldest first. Errors as [`Self::connect_coordinator`].
+    pub async fn active_transactions(&self, id: u64) -> Result<Vec<ActiveTransaction>, BrokerError> {
+        self.connect_coordinator(id).await?;
+        self.look_at_coordinator(id, Asked::Active).await
+    }
+
+    /// None begins because of this question.
+    pub async fn running_coordinators(&self) -> BTreeMap<u64, CoordinatorStats> {
+        let ids: Vec<u64> = self.inner().coordinators.running.lock().keys().copied().collect();
+        let mut all = BTreeMap::new();
+        for id in ids {
+            all.extend(self.look_at_coordinator(id, Asked::Stats).await.map(|stats| (id, stats)));
+        }
+        all
+    }
+
+    async fn look_at_coordinator<T>(&self, id: u64, ask: fn(oneshot::Sender<T>) -> Asked) -> Result<T, BrokerError> {
+        let gone = || BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("coordinator {id} does not run here"));
+        self.inner().coordinators.ask(id, ask).await.ok_or_else(gone)
+    }
+
+    /// Errors as [`Self::connect_coordinator`].
+    pub async fn coordinator_log_stats(&self, id: u64) -> Result<LogStats, BrokerError> {
+        self.connect_coordinator(id).await?;
+        let log = log_of(id);
+        let managed_ledger_internal_stats = self.topic_internal_stats(&log).await?;
+        Ok(LogStats { managed_ledger_name: log.managed_ledger_name(), managed_ledger_internal_stats })
+    }
+
+    /// What a topic knows of transactions, and `about` one of them.
+    pub async fn buffer_stats(&self, topic: &TopicName, about: Option<TxnId>) -> Result<BufferStats, BrokerError> {
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Transactions { about, from: None, reply }).await
+    }
+
+    pub async fn pending_ack_stats(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+    ) -> Result<PendingAckStats, BrokerError> {
+        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::PendingAcks { reply }).await
+    }
+
+    /// `NotFound` while the subscription has no such log.
+    pub async fn pending_ack_log_stats(&self, topic: &TopicName, subscription: &str) -> Result<LogStats, BrokerError> {
+        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::PendingAckLog { reply }).await
+    }
+
+    /// Whether a transaction holds an entry, or the message at `index` of it.
+    pub async fn message_state(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        position: Position,
+        index: Option<u32>,
+    ) -> Result<MessageState, BrokerError> {
+        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::MessageState { position, index, reply })
+            .await
+    }
+}

@@ -1,0 +1,106 @@
+//! How the end of a transaction comes to its participants, here and at other brokers.
+
+use std::collections::hash_map::Entry;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use ledger::Chain;
+use pulsar_proto::TopicName;
+use tenancy::{NamespaceEphemeralData, Owner};
+use topics::{SubscriptionRequest, TopicRequest};
+use transactions::coordinator::Participant;
+use transactions::{Outcome, TxnId};
+
+use crate::serving::{Broker, Creation};
+
+impl Broker {
+    /// Ends a transaction in a topic: on return that is durable, and readers see its messages, or never will. `oldest`: the oldest
+    /// transaction that its coordinator still has.
+    ///
+    /// # Errors
+    /// `NotAllowed`: it has ended the other way. Anything else: try again.
+    pub async fn end_transaction_in_topic(
+        &self,
+        topic: &TopicName,
+        id: TxnId,
+        outcome: Outcome,
+        oldest: Option<u64>,
+    ) -> Result<(), BrokerError> {
+        self.announce_once(topic).await?;
+        let ask = |reply| TopicRequest::EndTransaction { id, outcome, oldest, reply };
+        match self.ask_topic(topic, Creation::Never, ask).await {
+            // With the topic its messages are gone.
+            Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    /// The same on a subscription: what the transaction acknowledged there is acknowledged, or is sent again.
+    ///
+    /// # Errors
+    /// As [`Self::end_transaction_in_topic`].
+    pub async fn end_transaction_on_subscription(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        id: TxnId,
+        outcome: Outcome,
+        oldest: Option<u64>,
+    ) -> Result<(), BrokerError> {
+        let ask = |reply| SubscriptionRequest::EndTransaction { id, outcome, oldest, reply };
+        match self.ask_subscription(topic, subscription, ask).await {
+            Err(error)
+                if matches!(error.kind, BrokerErrorKind::TopicNotFound | BrokerErrorKind::SubscriptionNotFound) =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Whether that is done for good.
+    pub(super) async fn tell_participant(
+        &self,
+        participant: &Participant,
+        id: TxnId,
+        outcome: Outcome,
+        oldest: u64,
+    ) -> bool {
+        let Ok(topic) = TopicName::parse(participant.topic()) else { return true };
+        let subscription = match participant {
+            Participant::Topic(_) => None,
+            Participant::Subscription { name, .. } => Some(&**name),
+        };
+        let told = async {
+            match (self.owner(&topic).await, subscription) {
+                (Ok((_, Owner::Other(other))), _) => {
+                    let client = self.participants_at(&other)?;
+                    // No refusal is final: it may be of this broker's rights, or of that one's settings.
+                    let told = client.end_transaction_at(topic.as_str(), subscription, id, outcome, oldest).await;
+                    told.map_err(|error| BrokerError::new(BrokerErrorKind::Unknown, Chain(&error).to_string()))
+                }
+                (_, None) => self.end_transaction_in_topic(&topic, id, outcome, Some(oldest)).await,
+                (_, Some(name)) => self.end_transaction_on_subscription(&topic, name, id, outcome, Some(oldest)).await,
+            }
+        };
+        let Err(error) = told.await else { return true };
+        match error.kind {
+            BrokerErrorKind::NotAllowed => {
+                tracing::error!(%topic, subscription, %id, %error, "a transaction did not end everywhere as its coordinator decided");
+                // It will not get better.
+                return true;
+            }
+            // The topic moves, or the broker stops.
+            BrokerErrorKind::ServiceNotReady => {}
+            _ => tracing::warn!(%topic, subscription, %id, %error, "cannot end a transaction in a topic, trying again"),
+        }
+        false
+    }
+
+    fn participants_at(&self, owner: &NamespaceEphemeralData) -> Result<client::Client, BrokerError> {
+        let address = (owner.native_url.clone(), owner.native_url_tls.clone());
+        Ok(match self.inner().coordinators.others.lock().entry(address) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(new) => new.insert(self.client_of(owner)?).clone(),
+        })
+    }
+}

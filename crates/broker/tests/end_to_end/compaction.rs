@@ -1,0 +1,486 @@
+//! Of every key only the newest message, for consumers that want no more.
+#![allow(clippy::unwrap_used, reason = "a test may")]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bookkeeper_proto::BookieId;
+use broker::door::{
+    Broker, CompactionStatus, ConsumerHandle, LastMessageId, OutgoingMessage, Policies, Position, ProducerHandle,
+    SeekTo, SubscriptionType,
+};
+use broker::{BrokerConfig, BrokerError, BrokerErrorKind, TopicCompaction};
+use bytes::Bytes;
+use ledger::{BookieAccess, Ledgers, LedgersConfig};
+use managed_ledger::ManagedLedgerConfig;
+use metadata::{
+    CreateMode, Created, Expected, MemoryStore, MetadataError, MetadataStore, Node, SessionWatch, Stat, Watch,
+};
+use prost::Message as _;
+use pulsar_proto::PayloadBlock;
+use pulsar_proto::proto::MessageMetadata;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+use crate::TOPIC;
+use crate::world::{Client, World, ack, eventually, publish_with, text, topic};
+
+/// Ledgers are full after three entries and go as soon as nobody needs them.
+fn small_ledgers() -> World {
+    let mut world = World::new();
+    world.ledger_config =
+        ManagedLedgerConfig { max_entries_per_ledger: 3, min_rollover_time: Duration::ZERO, ..Default::default() };
+    world
+}
+
+fn config() -> BrokerConfig {
+    BrokerConfig { shards: Some(1), connection_liveness_check_timeout: Duration::ZERO, ..BrokerConfig::default() }
+}
+
+/// `a=1 b=` are messages of the keys `a` and `b`; the latter removes its key.
+async fn send(client: &mut Client, producer: &ProducerHandle, messages: &str) -> Vec<Position> {
+    let mut sent = Vec::new();
+    for message in messages.split_whitespace() {
+        let (key, value) = message.split_once('=').unwrap();
+        let metadata = MessageMetadata {
+            producer_name: "p".to_owned(),
+            publish_time: 1,
+            partition_key: Some(key.to_owned()),
+            ..MessageMetadata::default()
+        };
+        producer.send(publish_with(metadata, value.as_bytes()));
+        sent.push(client.receipt().await.1);
+    }
+    sent
+}
+
+fn shown(message: &OutgoingMessage) -> String {
+    let block = PayloadBlock::parse(message.entry.clone()).unwrap();
+    let metadata = MessageMetadata::decode(block.metadata().unwrap()).unwrap();
+    format!("{}={}", metadata.partition_key(), text(message))
+}
+
+/// Messages up to one that is known to come.
+async fn until(client: &mut Client, last: &str) -> String {
+    let mut seen = Vec::new();
+    while seen.last().is_none_or(|message| message != last) {
+        seen.push(shown(&client.message().await));
+    }
+    seen.join(" ")
+}
+async fn outcome(broker: &Broker) -> CompactionStatus {
+    eventually("an outcome", async || {
+        let status = broker.compaction_status(&topic(TOPIC)).await.unwrap();
+        (status != CompactionStatus::Running).then_some(status)
+    })
+    .await
+}
+
+async fn compact(broker: &Broker) {
+    broker.compact_topic(&topic(TOPIC)).await.unwrap();
+    assert_eq!(outcome(broker).await, CompactionStatus::Succeeded);
+}
+
+async fn subscribe(client: &mut Client, name: &str) -> ConsumerHandle {
+    let mut request = client.consumer(TOPIC, name, SubscriptionType::Exclusive);
+    request.read_compacted = true;
+    let consumer = client.broker.subscribe(request).await.unwrap();
+    consumer.flow(1000);
+    consumer
+}
+
+/// A reader that begins with a message, or with the first one.
+async fn read(client: &mut Client, start: Position) -> ConsumerHandle {
+    let mut request = client.consumer(TOPIC, "reader", SubscriptionType::Exclusive);
+    (request.read_compacted, request.durable, request.start_at) = (true, false, Some(start));
+    let reader = client.broker.subscribe(request).await.unwrap();
+    reader.flow(1000);
+    reader
+}
+
+#[tokio::test]
+async fn consumers_get_the_newest_of_each_key_and_then_all_that_comes() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut client = Client::new(&broker);
+    assert_eq!(
+        broker.compaction_status(&topic(TOPIC)).await.unwrap_err().kind,
+        BrokerErrorKind::TopicNotFound,
+        "nobody creates a topic by asking"
+    );
+    // Before anything is sent, so that it may have everything.
+    subscribe(&mut client, "s").await.close().await;
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    assert_eq!(broker.compaction_status(&topic(TOPIC)).await.unwrap(), CompactionStatus::NotRun);
+    send(&mut client, &producer, "a=1 b=1 a=2 c=1 b= a=3").await;
+    compact(&broker).await;
+    let stats = broker.topic_internal_stats(&topic(TOPIC)).await.unwrap();
+    assert!(stats.compacted_ledger.ledger_id >= 0 && stats.compacted_ledger.size > 0);
+    assert_eq!(stats.compacted_ledger.entries, 2);
+    assert_eq!(stats.cursors["__compaction"].properties["CompactedTopicLedger"], stats.compacted_ledger.ledger_id);
+    let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap().compaction;
+    assert_eq!(stats.last_compaction_removed_event_count, 4);
+    assert!(stats.last_compaction_succeed_timestamp > 0 && stats.last_compaction_failed_timestamp == 0);
+    assert!(!broker.subscriptions(&topic(TOPIC)).await.unwrap().contains(&"__compaction".to_owned()));
+
+    send(&mut client, &producer, "c=2 c=3 d=1").await;
+    let consumer = subscribe(&mut client, "s").await;
+    assert_eq!(until(&mut client, "d=1").await, "c=1 a=3 c=2 c=3 d=1");
+    consumer.close().await;
+    let all = client.subscribe(TOPIC, "all", SubscriptionType::Exclusive).await.unwrap();
+    all.flow(1000);
+    assert_eq!(until(&mut client, "d=1").await, "a=1 b=1 a=2 c=1 b= a=3 c=2 c=3 d=1");
+
+    for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
+        let mut request = client.consumer(TOPIC, "shared", sub_type);
+        request.read_compacted = true;
+        assert_eq!(broker.subscribe(request).await.err().unwrap().kind, BrokerErrorKind::NotAllowed);
+    }
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn what_is_trimmed_is_still_there_compacted() {
+    let world = small_ledgers();
+    let broker = world.start().await;
+    broker.create_topic(&topic(TOPIC)).await.unwrap();
+    // From now on nothing goes that is not compacted; there is nothing yet.
+    compact(&broker).await;
+    assert_eq!(broker.topic_internal_stats(&topic(TOPIC)).await.unwrap().compacted_ledger.ledger_id, -1);
+    let mut model = BTreeMap::new();
+    for round in 0..6 {
+        let mut client = Client::new(&broker);
+        let producer = client.produce_to(TOPIC).await.unwrap();
+        let messages: Vec<String> = (0..7).map(|n| format!("k{}={}", (round * 7 + n) % 11, round * 7 + n)).collect();
+        let mut messages = messages.join(" ");
+        messages.push_str(&format!(" k{round}="));
+        let sent = send(&mut client, &producer, &messages).await;
+        for message in messages.split(' ') {
+            let (key, value) = message.split_once('=').unwrap();
+            match value {
+                "" => drop(model.remove(key)),
+                value => drop(model.insert(key.to_owned(), value.to_owned())),
+            }
+        }
+        compact(&broker).await;
+        // Everything but the open ledger goes.
+        eventually("trimmed", async || {
+            let stats = broker.topic_internal_stats(&topic(TOPIC)).await.unwrap();
+            (stats.ledgers[0].ledger_id >= sent[5].ledger.0).then_some(())
+        })
+        .await;
+        if round % 2 == 1 {
+            broker.unload_topic(&topic(TOPIC)).await.unwrap();
+        }
+        let mut other = Client::new(&broker);
+        let reader = read(&mut other, Position::EARLIEST).await;
+        let last = reader.last_message_id().await.unwrap().position;
+        let mut view = BTreeMap::new();
+        loop {
+            let message = other.message().await;
+            let text = shown(&message);
+            let (key, value) = text.split_once('=').unwrap();
+            assert_eq!(view.insert(key.to_owned(), value.to_owned()), None, "one message of each key");
+            if message.position == last {
+                break;
+            }
+        }
+        assert_eq!(view, model, "round {round}");
+    }
+    // Whoever subscribes now gets it, too.
+    let (mut other, mut expected) = (Client::new(&broker), model.len());
+    let _consumer = subscribe(&mut other, "late").await;
+    while expected > 0 {
+        other.message().await;
+        expected -= 1;
+    }
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_reader_hears_of_removed_keys_whatever_is_compacted_meanwhile() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    send(&mut client, &producer, "a=1 b=1 c=1").await;
+    compact(&broker).await;
+    // It has one message of three when the others are compacted away.
+    let mut reading = Client::new(&broker);
+    let mut request = reading.consumer(TOPIC, "reader", SubscriptionType::Exclusive);
+    (request.read_compacted, request.durable, request.start_at) = (true, false, Some(Position::EARLIEST));
+    let reader = broker.subscribe(request).await.unwrap();
+    reader.flow(1);
+    assert_eq!(shown(&reading.message().await), "a=1");
+    send(&mut client, &producer, "a= b=2 d=1").await;
+    compact(&broker).await;
+    reader.flow(100);
+    assert_eq!(until(&mut reading, "d=1").await, "b=1 c=1 a= b=2 d=1");
+    let last = send(&mut client, &producer, "b= e=1").await[1];
+    compact(&broker).await;
+    assert_eq!(until(&mut reading, "e=1").await, "b= e=1");
+    // It comes back where it was.
+    reader.close().await;
+    send(&mut client, &producer, "e= f=1").await;
+    compact(&broker).await;
+    let _reader = read(&mut reading, last).await;
+    assert_eq!(until(&mut reading, "f=1").await, "e=1 e= f=1");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn acknowledgements_and_seeks_work_in_a_compacted_topic() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut client = Client::new(&broker);
+    subscribe(&mut client, "s").await.close().await;
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    let sent = send(&mut client, &producer, "a=1 b=1 c=1 b=2 d=1 a=2 e=1").await;
+    compact(&broker).await;
+    let mut client = Client::new(&broker);
+    let consumer = subscribe(&mut client, "s").await;
+    let mut positions = Vec::new();
+    for expected in ["c=1", "b=2", "d=1", "a=2", "e=1"] {
+        let message = client.message().await;
+        assert_eq!(shown(&message), expected);
+        positions.push(message.position);
+    }
+    assert_eq!(positions, [2, 3, 4, 5, 6].map(|index| sent[index]), "where they were sent");
+    // One by one, and not the last but one: what was compacted away is nobody's backlog.
+    for (request, position) in [(1, positions[0]), (2, positions[1]), (3, positions[2]), (4, positions[4])] {
+        consumer.ack(ack(position, None, Some(request)));
+        assert_eq!(client.ack_response().await, request);
+    }
+    assert_eq!(broker.topic_stats(&topic(TOPIC)).await.unwrap().subscriptions["s"].msg_backlog, 1);
+    consumer.close().await;
+    broker.unload_topic(&topic(TOPIC)).await.unwrap();
+    let consumer = subscribe(&mut client, "s").await;
+    assert_eq!(shown(&client.message().await), "a=2");
+    for (to, expected) in [(sent[3], "b=2 d=1 a=2 e=1"), (Position::EARLIEST, "c=1 b=2 d=1 a=2 e=1")] {
+        let consumer = if to == sent[3] { &consumer } else { &subscribe(&mut Client::new(&broker), "other").await };
+        consumer.seek(SeekTo::Position { position: to, ack_set: None }).await.unwrap();
+        let name = if to == sent[3] { "s" } else { "other" };
+        let mut anew = Client::new(&broker);
+        let consumer = subscribe(&mut anew, name).await;
+        assert_eq!(until(&mut anew, "e=1").await, expected);
+        consumer.close().await;
+    }
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_last_message_is_the_last_that_a_reader_gets() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    let last = async |client: &mut Client| {
+        let reader = read(client, Position::EARLIEST).await;
+        let LastMessageId { position, batch_index, .. } = reader.last_message_id().await.unwrap();
+        reader.close().await;
+        assert_eq!(batch_index, -1);
+        position
+    };
+    let mut reading = Client::new(&broker);
+    assert_eq!(last(&mut reading).await, Position::EARLIEST);
+    let sent = send(&mut client, &producer, "a=1 b=1 b=").await;
+    assert_eq!(last(&mut reading).await, sent[2]);
+    compact(&broker).await;
+    assert_eq!(last(&mut reading).await, sent[0]);
+    broker.unload_topic(&topic(TOPIC)).await.unwrap();
+    assert_eq!(last(&mut reading).await, sent[0]);
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    let removed = send(&mut client, &producer, "a=").await;
+    assert_eq!(last(&mut reading).await, removed[0]);
+    compact(&broker).await;
+    assert_eq!(last(&mut reading).await, Position::EARLIEST, "there is nothing to wait for");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_threshold_compacts_by_itself() {
+    let world = World::new();
+    let compaction = TopicCompaction { check_interval: Duration::from_secs(1), ..TopicCompaction::default() };
+    let broker = world.start_with(BrokerConfig { compaction, ..config() }).await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    let threshold = |policies: &mut Policies| {
+        policies.compaction_threshold = Some(100);
+        Ok::<(), BrokerError>(())
+    };
+    broker.update_namespace(&topic(TOPIC).namespace(), threshold).await.unwrap();
+    let ledger = async || {
+        let stats = broker.topic_internal_stats(&topic(TOPIC)).await.unwrap();
+        // The cursor is there before there is enough to compact, and keeps everything for it.
+        stats.cursors.contains_key("__compaction").then_some(stats.compacted_ledger.ledger_id)
+    };
+    assert_eq!(eventually("a cursor", ledger).await, -1);
+    send(&mut client, &producer, "a=1 a=2 a=3 a=4 a=5").await;
+    let first = eventually("a compacted ledger", async || ledger().await.filter(|ledger| *ledger >= 0)).await;
+    send(&mut client, &producer, "b=1 b=2 b=3 b=4 b=5").await;
+    eventually("the next one", async || ledger().await.filter(|ledger| *ledger > first)).await;
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn too_many_keys_are_an_error_and_no_loss() {
+    let world = World::new();
+    let compaction = TopicCompaction { memory_bytes: 200, ..TopicCompaction::default() };
+    let broker = world.start_with(BrokerConfig { compaction, ..config() }).await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    let messages: Vec<String> = (0..150).map(|key| format!("{key}=1")).collect();
+    send(&mut client, &producer, &messages.join(" ")).await;
+    broker.compact_topic(&topic(TOPIC)).await.unwrap();
+    let error = "the topic has too many keys: there is memory for about 128".to_owned();
+    assert_eq!(outcome(&broker).await, CompactionStatus::Failed(error));
+    let _reader = read(&mut client, Position::EARLIEST).await;
+    assert_eq!(until(&mut client, "149=1").await, messages.join(" "));
+    broker.shutdown().await;
+}
+
+/// All compacted ledgers there are.
+async fn compacted_ledgers(world: &World) -> Vec<i64> {
+    let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("b:1".into(), world.bookie.clone())];
+    let store = Arc::new(world.store.connect());
+    let ledgers = Ledgers::new(store, bookies, LedgersConfig::default(), StdRng::seed_from_u64(2));
+    let mut found = Vec::new();
+    for ledger in ledgers.list().await.unwrap() {
+        // It may have gone meanwhile.
+        let custom = ledgers.metadata(ledger).await.unwrap().map(|metadata| metadata.custom).unwrap_or_default();
+        found.extend(custom.contains(&("component".to_owned(), "compacted-ledger".into())).then_some(ledger.0));
+    }
+    found
+}
+
+/// A store whose answers end after so many changes, as for a process that is killed.
+struct Mortal {
+    inner: MemoryStore,
+    changes_left: AtomicI64,
+}
+
+impl Mortal {
+    fn live(&self, changes: i64) -> Result<(), MetadataError> {
+        if self.changes_left.fetch_sub(changes, Ordering::SeqCst) < changes.max(1) {
+            self.changes_left.store(0, Ordering::SeqCst);
+            return Err(MetadataError::SessionLost);
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl MetadataStore for Mortal {
+    async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
+        self.live(0)?;
+        self.inner.get(path).await
+    }
+
+    async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Result<Stat, MetadataError> {
+        self.live(1)?;
+        self.inner.put(path, value, expected).await
+    }
+
+    async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Result<Created, MetadataError> {
+        self.live(1)?;
+        self.inner.create(path, value, mode).await
+    }
+
+    async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError> {
+        self.live(1)?;
+        self.inner.delete(path, expected).await
+    }
+
+    async fn delete_recursive(&self, path: &str) -> Result<(), MetadataError> {
+        self.live(1)?;
+        self.inner.delete_recursive(path).await
+    }
+
+    async fn children(&self, path: &str) -> Result<Vec<String>, MetadataError> {
+        self.live(0)?;
+        self.inner.children(path).await
+    }
+
+    async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
+        self.live(0)?;
+        self.inner.exists(path).await
+    }
+
+    fn watch(&self, prefix: &str) -> Watch {
+        self.inner.watch(prefix)
+    }
+
+    fn session(&self) -> SessionWatch {
+        self.inner.session()
+    }
+}
+
+/// The broker dies after every change that a second compaction makes to the metadata: nothing is lost, and no ledger is left.
+#[tokio::test]
+async fn killed_at_every_step() {
+    let mut whole = false;
+    for steps in 0.. {
+        let world = small_ledgers();
+        let broker = world.start_with(config()).await;
+        let mut client = Client::new(&broker);
+        let producer = client.produce_to(TOPIC).await.unwrap();
+        compact(&broker).await;
+        send(&mut client, &producer, "a=1 b=1 c=1 a=2").await;
+        compact(&broker).await;
+        send(&mut client, &producer, "b= c=2 d=1 c=3").await;
+        broker.shutdown().await;
+
+        let mortal = Arc::new(Mortal { inner: world.store.connect(), changes_left: AtomicI64::new(i64::MAX) });
+        let broker = world.start_over(config(), mortal.clone()).await;
+        broker.topic_stats(&topic(TOPIC)).await.unwrap();
+        mortal.changes_left.store(steps, Ordering::SeqCst);
+        if broker.compact_topic(&topic(TOPIC)).await.is_ok() {
+            eventually("it ends, or the broker does", async || {
+                let status = broker.compaction_status(&topic(TOPIC)).await;
+                let is_dead = mortal.changes_left.load(Ordering::SeqCst) <= 0;
+                whole = !is_dead && matches!(status, Ok(CompactionStatus::Succeeded));
+                (is_dead || whole).then_some(())
+            })
+            .await;
+        }
+        mortal.changes_left.store(0, Ordering::SeqCst);
+        mortal.inner.lose_session();
+
+        let next = world.start_with(config()).await;
+        let mut client = Client::new(&next);
+        let reader = read(&mut client, Position::EARLIEST).await;
+        let last = reader.last_message_id().await.unwrap().position;
+        let mut view = BTreeMap::new();
+        loop {
+            let message = client.message().await;
+            let text = shown(&message);
+            let (key, value) = text.split_once('=').unwrap();
+            view.insert(key.to_owned(), value.to_owned());
+            if message.position == last {
+                break;
+            }
+        }
+        view.retain(|_, value| !value.is_empty());
+        let expected = [("a", "2"), ("c", "3"), ("d", "1")].map(|(key, value)| (key.to_owned(), value.to_owned()));
+        assert_eq!(view, BTreeMap::from(expected), "after {steps} steps");
+        reader.close().await;
+        compact(&next).await;
+        next.unload_topic(&topic(TOPIC)).await.unwrap();
+        eventually(&format!("only the compacted ledger is left after {steps} steps"), async || {
+            let compacted = next.topic_internal_stats(&topic(TOPIC)).await.unwrap().compacted_ledger.ledger_id;
+            (compacted_ledgers(&world).await == [compacted]).then_some(())
+        })
+        .await;
+        next.delete_topic(&topic(TOPIC), true).await.unwrap();
+        assert_eq!(compacted_ledgers(&world).await, [0; 0], "it goes with its topic");
+        next.shutdown().await;
+        if whole {
+            assert!(steps > 5, "a compaction has more steps than {steps}");
+            return;
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Acknowledgements in transactions: nobody gets what one holds, and it is gone or comes again when that one ends.
+
+#![allow(clippy::unwrap_used, reason = "a test may")]
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bookkeeper_proto::{EntryId, LedgerId};
+use broker::door::SubscriptionType::{Exclusive, Failover, KeyShared, Shared};
+use broker::door::{
+    AckedEntry, Acks, Broker, ConsumerHandle, Outcome, Outgoing, Part, Position, SeekTo, SubscriptionType, TopicsMode,
+    TransactionalAck, TxnId,
+};
+use broker::{BrokerConfig, BrokerErrorKind, TransactionsConfig};
+use managed_ledger::ManagedLedger;
+
+use crate::TOPIC;
+use crate::world::{Client, World, eventually, send, text, topic};
+
+fn config() -> BrokerConfig {
+    BrokerConfig {
+        shards: Some(1),
+        transactions: Some(TransactionsConfig { max_active: None }),
+        connection_liveness_check_timeout: Duration::ZERO,
+        active_consumer_failover_delay: Duration::ZERO,
+        ..BrokerConfig::default()
+    }
+}
+
+/// A subscription `s` whose consumer has got `a`, `b` and `c`.
+struct Stage {
+    world: World,
+    broker: Broker,
+    sub_type: SubscriptionType,
+    client: Client,
+    consumer: Option<ConsumerHandle>,
+    positions: Vec<Position>,
+}
+
+impl Stage {
+    async fn new(sub_type: SubscriptionType) -> Stage {
+        let world = World::new();
+        let broker = world.start_with(config()).await;
+        let client = Client::new(&broker);
+        let mut stage = Stage { world, broker, sub_type, client, consumer: None, positions: Vec::new() };
+        // It keeps the topic from being trimmed.
+        stage.client.subscribe(TOPIC, "other", Exclusive).await.unwrap();
+        stage.positions = stage.send("a b c").await;
+        stage.play("join =abc").await;
+        stage
+    }
+
+    async fn send(&self, payloads: &str) -> Vec<Position> {
+        let mut writer = Client::new(&self.broker);
+        let producer = writer.produce_to(TOPIC).await.unwrap();
+        send(&mut writer, &producer, payloads).await
+    }
+
+    /// `1a`: transaction 1 acknowledges `a`; `1<b`: everything through `b`; with `!` behind: that is a conflict. `+1`, `-1`: it is
+    /// committed, aborted. `=ab`: these come; `.` is sent first, to show that nothing else does.
+    async fn play(&mut self, script: &str) {
+        for step in script.split_whitespace() {
+            match step.split_at(1) {
+                _ if step == "join" => self.join().await,
+                _ if step == "unload" => self.broker.unload_topic(&topic(TOPIC)).await.unwrap(),
+                _ if step.starts_with("rewind") => {
+                    let to = SeekTo::Position { position: Position::EARLIEST, ack_set: None };
+                    let refusal = self.consumer.as_ref().unwrap().seek(to).await.err().map(|error| error.kind);
+                    assert_eq!(refusal, step.ends_with('!').then_some(BrokerErrorKind::ConsumerBusy), "{script}");
+                }
+                ("+", id) => self.end(id.parse().unwrap(), Outcome::Committed).await.unwrap(),
+                ("-", id) => self.end(id.parse().unwrap(), Outcome::Aborted).await.unwrap(),
+                ("=", expected) => {
+                    if expected.ends_with('.') {
+                        self.send(".").await;
+                    }
+                    let mut seen = String::new();
+                    while seen.len() < expected.len() {
+                        if let Outgoing::Message(message) = self.client.next().await {
+                            seen += &text(&message);
+                        }
+                    }
+                    assert_eq!(seen, expected, "{:?}: {script}", self.sub_type);
+                }
+                (id, what) => {
+                    let expected = what.ends_with('!').then_some(BrokerErrorKind::TransactionConflict);
+                    assert_eq!(self.ack(id.parse().unwrap(), what).await, expected, "{step} of {script}");
+                }
+            }
+        }
+    }
+
+    async fn join(&mut self) {
+        self.consumer = None;
+        self.client = Client::new(&self.broker);
+        self.consumer.insert(self.client.subscribe(TOPIC, "s", self.sub_type).await.unwrap()).flow(100);
+    }
+
+    async fn ack(&mut self, sequence: u64, what: &str) -> Option<BrokerErrorKind> {
+        let mut named =
+            what.bytes().filter(u8::is_ascii_lowercase).map(|letter| self.positions[usize::from(letter - b'a')]);
+        let acks = match what.starts_with('<') {
+            true => Acks::Cumulative(entry(named.next().unwrap()), Part::Whole),
+            false => Acks::Individual(named.map(|position| (entry(position), Part::Whole)).collect()),
+        };
+        acknowledge(&mut self.client, self.consumer.as_ref().unwrap(), sequence, acks).await
+    }
+
+    async fn end(&self, sequence: u64, outcome: Outcome) -> Result<(), BrokerErrorKind> {
+        let ended = self
+            .broker
+            .end_transaction_on_subscription(&topic(TOPIC), "s", TxnId::new(0, sequence), outcome, None)
+            .await;
+        ended.map_err(|error| error.kind)
+    }
+
+    async fn log(&self) -> Option<managed_ledger::StoredManagedLedger> {
+        let name = format!("{}-s__transaction_pending_ack", topic(TOPIC).managed_ledger_name());
+        ManagedLedger::stored(&self.world.store, &name).await.unwrap()
+    }
+}
+
+fn entry(position: Position) -> AckedEntry {
+    AckedEntry::new(position.ledger.0, position.entry.0)
+}
+
+async fn acknowledge(
+    client: &mut Client,
+    consumer: &ConsumerHandle,
+    sequence: u64,
+    acks: Acks,
+) -> Option<BrokerErrorKind> {
+    consumer.ack_in_transaction(TransactionalAck { id: TxnId::new(0, sequence), acks }, Some(1));
+    match client.next().await {
+        Outgoing::AckResponse { error, .. } => error.map(|(kind, _)| kind),
+        other => panic!("expected an answer to an acknowledgement, got {other:?}"),
+    }
+}
+
+async fn check(types: &[SubscriptionType], script: &str) {
+    for sub_type in types {
+        let mut stage = Stage::new(*sub_type).await;
+        stage.play(script).await;
+        stage.broker.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn one_by_one() {
+    for script in [
+        "1ac +1 +1 join =b.",
+        "1b -1 -1 =b.",
+        "1a 2b join =c -2 +1 =b.",
+        "1a 2b unload join =c 3a! -2 +1 =b.",
+        "1a 2b unload +1 -2 unload join =bc.",
+        "1a 1a! 2ba! 2b +1 2a!",
+        "1a -1 =a 2a unload +2 join =bc.",
+        // Behind a time-out.
+        "-1 1a! join =abc.",
+        // The open one keeps the beginning of the log, and the commit is not applied again.
+        "1a 2b +2 rewind unload join =bc.",
+    ] {
+        check(&[Exclusive, Failover, Shared, KeyShared], script).await;
+    }
+}
+
+#[tokio::test]
+async fn cumulatively() {
+    for script in [
+        "1<a 1<b +1 join =c.",
+        "1<b 1<a! 2<c! 2a! 2c",
+        "1a 2<b! 1<b +1 2<b! join =c.",
+        // Whoever comes meanwhile waits for the end.
+        "1<b join +1 =c.",
+        "1<b unload join -1 =abc.",
+        "1<b rewind! +1 rewind join =abc.",
+        // Whether or not the log has been read by then.
+        "1<b unload join rewind!",
+        "1<a 1c unload +1 join =b.",
+    ] {
+        check(&[Exclusive, Failover], script).await;
+    }
+    let mut stage = Stage::new(Shared).await;
+    assert_eq!(stage.ack(1, "<b").await, Some(BrokerErrorKind::NotAllowed));
+    stage.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn what_is_held_counts_against_no_limit() {
+    let mut stage = Stage::new(Shared).await;
+    for (script, unacked) in [("1a 2b", 1), ("+1", 1), ("-2 =b", 2)] {
+        stage.play(script).await;
+        let stats = stage.broker.topic_stats(&topic(TOPIC)).await.unwrap();
+        assert_eq!(stats.subscriptions["s"].unacked_messages, unacked, "{script}");
+    }
+    stage.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_subscription_holds_no_more_than_fits() {
+    let mut stage = Stage::new(Shared).await;
+    stage.play("1a").await;
+    // As many as fit, without the one that is held.
+    let many = Acks::Individual(vec![(entry(stage.positions[1]), Part::Whole); 1 << 19]);
+    for expected in [BrokerErrorKind::TooManyRequests, BrokerErrorKind::TransactionConflict] {
+        let refusal = acknowledge(&mut stage.client, stage.consumer.as_ref().unwrap(), 2, many.clone()).await;
+        assert_eq!(refusal, Some(expected));
+        stage.play("+1").await;
+    }
+    stage.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn records_go_with_their_transactions_but_the_last_one_only_with_all() {
+    let mut stage = Stage::new(Shared).await;
+    for (script, needed) in [("1a 2b +2", 2), ("3c -3", 2), ("unload +2", 2), ("+1", 0)] {
+        stage.play(script).await;
+        let log = stage.broker.pending_ack_log_stats(&topic(TOPIC), "s").await.unwrap().managed_ledger_internal_stats;
+        let cursor = &log.cursors["__pending_ack_state"];
+        assert_eq!(cursor.number_of_entries_since_first_not_acked_message, needed, "{script}");
+    }
+    stage.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn what_its_coordinator_has_forgotten_comes_again() {
+    let mut stage = Stage::new(Shared).await;
+    stage.play("1a").await;
+    let (name, id) = (topic(TOPIC), TxnId::new(0, 5));
+    stage.broker.end_transaction_on_subscription(&name, "s", id, Outcome::Committed, Some(5)).await.unwrap();
+    stage.play("=a 4a!").await;
+    stage.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_end_that_cannot_be_written_is_asked_for_again() {
+    let mut stage = Stage::new(Shared).await;
+    stage.play("1a").await;
+    stage.world.bookie.failing.store(u32::MAX, Ordering::SeqCst);
+    assert_eq!(stage.end(1, Outcome::Committed).await, Err(BrokerErrorKind::Persistence));
+    stage.world.bookie.failing.store(0, Ordering::SeqCst);
+    eventually("the commit", async || stage.end(1, Outcome::Committed).await.ok()).await;
+    stage.play("unload join =bc").await;
+    stage.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_lost_record_stops_its_subscription_unless_losses_are_skipped() {
+    let mut stage = Stage::new(Shared).await;
+    stage.play("1a 1b unload").await;
+    let ledger = LedgerId(stage.log().await.unwrap().info.ledger_info[0].ledger_id);
+    stage.world.bookie.damage(ledger, EntryId(0));
+    stage.join().await;
+    assert_eq!(stage.end(1, Outcome::Committed).await, Err(BrokerErrorKind::Persistence));
+    assert_eq!(stage.ack(2, "a").await, Some(BrokerErrorKind::Persistence), "and no message comes before");
+    assert_eq!(stage.broker.pending_ack_stats(&topic(TOPIC), "s").await.unwrap().state, "Error");
+    stage.broker.shutdown().await;
+
+    stage.world.ledger_config.skips_lost_entries = true;
+    stage.broker = stage.world.start_with(config()).await;
+    stage.play("+1 join =ac.").await;
+    stage.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_log_is_no_topic_and_goes_with_its_subscription() {
+    let mut stage = Stage::new(Shared).await;
+    assert!(stage.log().await.is_none());
+    stage.play("1a").await;
+    let properties = stage.log().await.unwrap().info.properties;
+    assert!(properties.iter().any(|one| (&*one.key, &*one.value) == ("hulse.topic", TOPIC)), "{properties:?}");
+    let listed = stage.broker.topics(&topic(TOPIC).namespace(), TopicsMode::All, true).await.unwrap();
+    assert!(!listed.iter().any(|name| name.contains("pending_ack")), "{listed:?}");
+    for log in [&*format!("{TOPIC}-s__transaction_pending_ack"), "persistent://pulsar/system/__transaction_log_0"] {
+        assert_eq!(stage.client.produce_to(log).await.err().unwrap().kind, BrokerErrorKind::NotAllowed);
+    }
+
+    stage.consumer.as_ref().unwrap().unsubscribe(false).await.unwrap();
+    assert!(stage.log().await.is_none());
+    stage.play("+1 join =abc 2a").await;
+    stage.broker.delete_topic(&topic(TOPIC), true).await.unwrap();
+    assert!(stage.log().await.is_none());
+    stage.play("+2").await;
+    stage.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn two_subscriptions_never_share_a_log() {
+    let world = World::new();
+    let broker = world.start_with(config()).await;
+    for (name, subscription, expected) in [("x", "y-z", None), ("x-y", "z", Some(BrokerErrorKind::NotAllowed))] {
+        let mut client = Client::new(&broker);
+        let consumer = client.subscribe(name, subscription, Shared).await.unwrap();
+        let producer = client.produce_to(name).await.unwrap();
+        let acks = Acks::Individual(vec![(entry(send(&mut client, &producer, "a").await[0]), Part::Whole)]);
+        assert_eq!(acknowledge(&mut client, &consumer, 1, acks).await, expected);
+    }
+    broker.delete_topic(&topic("x-y"), true).await.unwrap();
+    broker.unload_topic(&topic("x")).await.unwrap();
+    broker.pending_ack_log_stats(&topic("x"), "y-z").await.expect("it has not gone with the other");
+    broker.shutdown().await;
+}

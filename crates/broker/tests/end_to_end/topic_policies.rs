@@ -1,0 +1,224 @@
+//! Policies of single topics: in force at once, for good, and in nobody's way.
+#![allow(clippy::unwrap_used, reason = "a test may")]
+
+use std::time::Duration;
+
+use broker::door::{
+    Broker, Outgoing, PartitionedTopicMetadata, Policies, Scope, SubscriptionType, TopicPolicies, TopicsMode,
+};
+use broker::{BrokerError, BrokerErrorKind};
+use pulsar_proto::NamespaceName;
+use pulsar_proto::proto::MessageMetadata;
+
+use crate::TOPIC;
+use crate::world::{Client, World, publish_with, topic};
+
+const EVENTS: &str = "persistent://public/default/__change_events";
+
+async fn set(broker: &Broker, name: &str, change: impl FnOnce(&mut TopicPolicies)) {
+    let change = |policies: &mut TopicPolicies| {
+        change(policies);
+        Ok::<(), BrokerError>(())
+    };
+    broker.change_topic_policies(&topic(name), Scope::Local, change).await.unwrap();
+}
+
+/// How many producers the topic takes, tried out.
+async fn room(broker: &Broker, name: &str) -> usize {
+    let mut client = Client::new(broker);
+    let mut producers = Vec::new();
+    while producers.len() < 5 {
+        match client.produce_to(name).await {
+            Ok(producer) => producers.push(producer),
+            Err(error) => {
+                assert_eq!(error.kind, BrokerErrorKind::ProducerBusy, "{error}");
+                break;
+            }
+        }
+    }
+    let count = producers.len();
+    for producer in producers {
+        producer.close().await;
+    }
+    count
+}
+
+#[tokio::test]
+async fn they_count_at_once_and_survive_the_broker_but_not_the_topic() {
+    let world = World::new();
+    let broker = world.start().await;
+    assert_eq!(room(&broker, TOPIC).await, 5);
+    set(&broker, TOPIC, |policies| policies.max_producer_per_topic = Some(2)).await;
+    assert_eq!(room(&broker, TOPIC).await, 2, "an open topic hears of it");
+    assert_eq!(room(&broker, "persistent://public/default/other").await, 5);
+    broker.shutdown().await;
+
+    let broker = world.start().await;
+    assert_eq!(room(&broker, TOPIC).await, 2, "they are known before the topic takes anybody");
+    let own = broker.topic_policies(&topic(TOPIC), Scope::Local).await.unwrap().unwrap();
+    assert_eq!(own.max_producer_per_topic, Some(2));
+    assert!(broker.topic_policies(&topic(TOPIC), Scope::Global).await.unwrap().is_none());
+
+    broker.delete_topic(&topic(TOPIC), false).await.unwrap();
+    assert_eq!(room(&broker, TOPIC).await, 5, "a new topic begins without them");
+    broker.shutdown().await;
+    let broker = world.start().await;
+    assert_eq!(room(&broker, TOPIC).await, 5);
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn partitions_have_those_of_their_topic_and_local_ones_hide_global_ones() {
+    let world = World::new();
+    let broker = world.start().await;
+    let parts = topic("persistent://public/default/parts");
+    let metadata = PartitionedTopicMetadata { partitions: 2, ..Default::default() };
+    broker.create_partitioned_topic(&parts, metadata).await.unwrap();
+    let part = "persistent://public/default/parts-partition-1";
+    let change = |policies: &mut TopicPolicies| {
+        policies.max_producer_per_topic = Some(3);
+        Ok::<(), BrokerError>(())
+    };
+    broker.change_topic_policies(&parts, Scope::Global, change).await.unwrap();
+    assert_eq!(room(&broker, part).await, 3);
+    set(&broker, parts.as_str(), |policies| policies.max_producer_per_topic = Some(1)).await;
+    assert_eq!(room(&broker, part).await, 1);
+    broker.delete_partitioned_topic(&parts, true).await.unwrap();
+    assert!(broker.topic_policies(&parts, Scope::Local).await.unwrap().is_none());
+    assert_eq!(room(&broker, "persistent://public/default/parts").await, 5);
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn changes_in_quick_succession_lose_none() {
+    let world = World::new();
+    let broker = world.start().await;
+    let steps: [fn(&mut TopicPolicies); 6] = [
+        |policies| policies.max_producer_per_topic = Some(1),
+        |policies| policies.max_consumer_per_topic = Some(2),
+        |policies| policies.max_subscriptions_per_topic = Some(3),
+        |policies| policies.message_ttl_in_seconds = Some(4),
+        |policies| policies.deduplication_enabled = Some(true),
+        |policies| policies.subscription_types_enabled = vec!["Shared".into()],
+    ];
+    let [one, two, three, four, five, six] = steps.map(|step| set(&broker, TOPIC, step));
+    tokio::join!(one, two, three, four, five, six);
+    let mut expected = TopicPolicies::of(Scope::Local);
+    steps.iter().for_each(|step| step(&mut expected));
+    assert_eq!(*broker.topic_policies(&topic(TOPIC), Scope::Local).await.unwrap().unwrap(), expected);
+    let refused = Client::new(&broker).subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.err().unwrap();
+    assert_eq!(refused.kind, BrokerErrorKind::NotAllowed);
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn what_cannot_be_understood_is_skipped() {
+    let world = World::new();
+    let broker = world.start().await;
+    set(&broker, TOPIC, |policies| policies.max_producer_per_topic = Some(2)).await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(EVENTS).await.unwrap();
+    for (sequence_id, key) in [Some(TOPIC), Some("nonsense"), None].into_iter().enumerate() {
+        let metadata = MessageMetadata {
+            producer_name: "p".to_owned(),
+            sequence_id: sequence_id as u64,
+            partition_key: key.map(str::to_owned),
+            ..MessageMetadata::default()
+        };
+        producer.send(publish_with(metadata, b"no event"));
+        client.receipt().await;
+    }
+    producer.close().await;
+    set(&broker, "persistent://public/default/other", |policies| policies.max_producer_per_topic = Some(1)).await;
+    broker.shutdown().await;
+    let broker = world.start().await;
+    assert_eq!(room(&broker, TOPIC).await, 2);
+    assert_eq!(room(&broker, "persistent://public/default/other").await, 1);
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_damaged_topic_of_policies_keeps_no_topic_from_opening() {
+    let world = World::new();
+    let broker = world.start().await;
+    set(&broker, TOPIC, |policies| policies.max_producer_per_topic = Some(2)).await;
+    let last = {
+        let mut client = Client::new(&broker);
+        let mut request = client.consumer(EVENTS, "look", SubscriptionType::Exclusive);
+        request.durable = false;
+        let consumer = broker.subscribe(request).await.unwrap();
+        consumer.last_message_id().await.unwrap().position
+    };
+    broker.shutdown().await;
+    world.bookie.damage(last.ledger, last.entry);
+
+    let broker = world.start().await;
+    let opened = tokio::time::timeout(Duration::from_secs(20), room(&broker, TOPIC)).await.unwrap();
+    assert_eq!(opened, 5, "without its own policies");
+    // Nobody writes over what he could not read.
+    let refused = broker.change_topic_policies(&topic(TOPIC), Scope::Local, |_| Ok::<(), BrokerError>(())).await;
+    assert_eq!(refused.unwrap_err().kind, BrokerErrorKind::ServiceNotReady);
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_topic_of_policies_is_no_content_of_its_namespace() {
+    let world = World::new();
+    let broker = world.start().await;
+    let namespace = NamespaceName::parse("public/limited").unwrap();
+    broker.create_namespace(&namespace, None).await.unwrap();
+    let limit = |policies: &mut broker::door::Policies| {
+        policies.max_topics_per_namespace = Some(1);
+        policies.message_ttl_in_seconds = Some(1);
+        policies.encryption_required = true;
+        Ok::<(), BrokerError>(())
+    };
+    broker.update_namespace(&namespace, limit).await.unwrap();
+    let one = "persistent://public/limited/one";
+    broker.create_topic(&topic(one)).await.unwrap();
+    set(&broker, one, |policies| policies.max_producer_per_topic = Some(2)).await;
+    assert_eq!(broker.topics(&namespace, TopicsMode::All, false).await.unwrap(), [one]);
+    let refused = broker.delete_namespace(&namespace).await.unwrap_err();
+    assert_eq!(refused.kind, BrokerErrorKind::PreconditionFailed);
+    broker.delete_topic(&topic(one), false).await.unwrap();
+    broker.delete_namespace(&namespace).await.unwrap();
+    assert!(broker.namespace(&namespace).await.unwrap().is_none());
+    broker.shutdown().await;
+}
+
+/// Consumers that are there are not disturbed by changes.
+#[tokio::test]
+async fn who_is_connected_stays() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
+    consumer.flow(10);
+    set(&broker, TOPIC, |policies| {
+        policies.max_consumer_per_topic = Some(1);
+        policies.delayed_delivery_enabled = Some(false);
+    })
+    .await;
+    producer.send(crate::world::publish(0, b"a", None));
+    client.receipt().await;
+    assert_eq!(client.messages(1).await, "a");
+    let second = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.err().unwrap();
+    assert_eq!(second.kind, BrokerErrorKind::ConsumerBusy);
+    broker.shutdown().await;
+    assert!(matches!(client.next().await, Outgoing::CloseProducer { .. } | Outgoing::CloseConsumer { .. }));
+}
+
+#[tokio::test]
+async fn a_reader_of_policies_that_comes_back_takes_no_bundle_of_a_namespace_that_is_being_deleted() {
+    let broker = World::new().start().await;
+    let mark = |policies: &mut Policies| {
+        policies.deleted = true;
+        Ok::<(), BrokerError>(())
+    };
+    broker.update_namespace(&topic(EVENTS).namespace(), mark).await.unwrap();
+    let refusal = Client::new(&broker).subscribe(EVENTS, "s", SubscriptionType::Shared).await.err();
+    assert_eq!(refusal.map(|error| error.kind), Some(BrokerErrorKind::TopicNotFound));
+    assert_eq!(broker.owned_bundles(), [""; 0]);
+    broker.shutdown().await;
+}

@@ -1,0 +1,362 @@
+//! Messages of transactions: all of them are seen when it is committed, and none otherwise.
+
+#![allow(clippy::unwrap_used, reason = "a test may")]
+
+use std::time::Duration;
+
+use broker::door::{
+    Broker, CompactionStatus, ConsumerHandle, CoordinatorError, CoordinatorRequest, Outcome, Outgoing, Participant,
+    ProducerHandle, Publish, Refusal, SubscriptionType, TransactionOwner, TxnId,
+};
+use broker::{BrokerConfig, BrokerErrorKind, TransactionsConfig};
+use managed_ledger::ManagedLedger;
+use pulsar_proto::proto::MessageMetadata;
+use pulsar_proto::transaction::marker;
+
+use crate::TOPIC;
+use crate::world::{Client, World, ack, eventually, publish, publish_with, text, topic};
+
+fn id(sequence: u64) -> TxnId {
+    TxnId::new(0, sequence)
+}
+
+/// `a`: a message; `1a`: the same in transaction 1; `+1`, `-1`: markers that commit and abort it, as another broker left them.
+fn entry(text: &str) -> Publish {
+    let sequence = |text: &str| text.parse().map(id).unwrap();
+    if let Some(committed) = text.strip_prefix('+') {
+        return marker_of(sequence(committed), Outcome::Committed);
+    }
+    if let Some(aborted) = text.strip_prefix('-') {
+        return marker_of(sequence(aborted), Outcome::Aborted);
+    }
+    match text.split_at(text.len() - 1) {
+        ("", payload) => publish(0, payload.as_bytes(), None),
+        (transaction, payload) => in_transaction(sequence(transaction), payload),
+    }
+}
+
+fn in_transaction(id: TxnId, payload: &str) -> Publish {
+    let metadata = MessageMetadata {
+        producer_name: "p".to_owned(),
+        partition_key: Some("key".to_owned()),
+        txnid_most_bits: Some(id.coordinator),
+        txnid_least_bits: Some(id.sequence),
+        ..MessageMetadata::default()
+    };
+    publish_with(metadata, payload.as_bytes())
+}
+
+fn marker_of(id: TxnId, outcome: Outcome) -> Publish {
+    let payload = marker(id, outcome, 1).into_bytes();
+    Publish { payload_crc: crc32c::crc32c(&payload), payload, ..publish(0, b"", None) }
+}
+
+async fn write(client: &mut Client, producer: &ProducerHandle, log: &str) {
+    for text in log.split_whitespace() {
+        producer.send(entry(text));
+        client.receipt().await;
+    }
+}
+
+async fn consumer(client: &mut Client, subscription: &str) -> ConsumerHandle {
+    let consumer = client.subscribe(TOPIC, subscription, SubscriptionType::Exclusive).await.unwrap();
+    consumer.flow(1000);
+    consumer
+}
+
+async fn end(broker: &Broker, sequence: u64, outcome: Outcome, oldest: Option<u64>) -> Result<(), BrokerErrorKind> {
+    let ended = broker.end_transaction_in_topic(&topic(TOPIC), id(sequence), outcome, oldest).await;
+    ended.map_err(|error| error.kind)
+}
+
+/// What lies in the log, and what a consumer gets before the `.` that is written behind it.
+#[tokio::test]
+async fn committed_messages_are_seen_and_aborted_ones_are_not() {
+    for (log, seen) in [
+        ("a 1b c +1", "a b c"),
+        ("a 1b c -1", "a c"),
+        ("1a 2b 1c -1 +2", "b"),
+        ("1a 2b +2 1c +1 -3", "a b c"),
+        ("1a -1 2b -2", ""),
+        ("+1 -2 a", "a"),
+    ] {
+        let world = World::new();
+        let broker = world.start().await;
+        let mut writer = Client::new(&broker);
+        let producer = writer.produce_to(TOPIC).await.unwrap();
+        let mut client = Client::new(&broker);
+        let first = consumer(&mut client, "first").await;
+        write(&mut writer, &producer, log).await;
+        write(&mut writer, &producer, ".").await;
+        let expected = format!("{seen} .").trim().to_owned();
+        let count = expected.split(' ').count();
+        assert_eq!(client.messages(count).await, expected, "{log}");
+        drop(first);
+
+        // The same for somebody who comes when all is there, and after a restart, when nothing is known.
+        broker.shutdown().await;
+        let broker = world.start().await;
+        let mut late = Client::new(&broker);
+        let _late = consumer(&mut late, "first").await;
+        assert_eq!(late.messages(count).await, expected, "{log}, after a restart");
+        broker.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn readers_wait_for_the_end_of_what_is_open() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut writer = Client::new(&broker);
+    let producer = writer.produce_to(TOPIC).await.unwrap();
+    let mut client = Client::new(&broker);
+    let consumer = consumer(&mut client, "s").await;
+    write(&mut writer, &producer, "a 1b 2c d").await;
+    assert_eq!(client.messages(1).await, "a");
+    let last = consumer.last_message_id().await.unwrap().position;
+    assert_eq!(last.entry.0, 0, "nobody can read further");
+
+    end(&broker, 2, Outcome::Committed, Some(1)).await.unwrap();
+    write(&mut writer, &producer, "e").await;
+    end(&broker, 1, Outcome::Aborted, Some(1)).await.unwrap();
+    assert_eq!(client.messages(3).await, "c d e");
+    assert_eq!(consumer.last_message_id().await.unwrap().position.entry.0, 5, "markers are no messages");
+
+    // Late and repeated commands, and what contradicts them.
+    end(&broker, 1, Outcome::Aborted, Some(1)).await.unwrap();
+    assert_eq!(end(&broker, 1, Outcome::Committed, None).await, Err(BrokerErrorKind::NotAllowed));
+    producer.send(entry("1x"));
+    let refused = writer.next().await;
+    assert!(matches!(refused, Outgoing::SendError { kind: BrokerErrorKind::NotAllowed, .. }), "{refused:?}");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn what_its_coordinator_has_forgotten_is_aborted() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    write(&mut client, &producer, "1a 3b c").await;
+    let _consumer = consumer(&mut client, "s").await;
+    end(&broker, 3, Outcome::Committed, Some(3)).await.unwrap();
+    assert_eq!(client.messages(2).await, "b c");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_operator_can_step_over_an_open_one() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    write(&mut client, &producer, "a 7b c").await;
+    let _consumer = consumer(&mut client, "s").await;
+    assert_eq!(client.messages(1).await, "a");
+    broker.skip(&topic(TOPIC), "s", 2).await.unwrap();
+    assert_eq!(client.messages(1).await, "c");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_topic_that_ends_with_markers_is_at_its_end() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    let consumer = consumer(&mut client, "s").await;
+    write(&mut client, &producer, "a 1b 2c -1 -2").await;
+    let Outgoing::Message(message) = client.next().await else { panic!("expected a message") };
+    consumer.ack(ack(message.position, None, None));
+    eventually("no backlog", async || {
+        let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap();
+        (stats.subscriptions["s"].msg_backlog == 0).then_some(())
+    })
+    .await;
+    assert_eq!(consumer.last_message_id().await.unwrap().position, message.position);
+    let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap();
+    assert_eq!((stats.ongoing_txn_count, stats.aborted_txn_count), (0, 2));
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn ends_in_topics_that_are_gone_are_done() {
+    let world = World::new();
+    let broker = world.start().await;
+    end(&broker, 1, Outcome::Committed, None).await.unwrap();
+    assert!(broker.topic_stats(&topic(TOPIC)).await.is_err(), "the command does not create it");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn what_is_open_is_known_although_nobody_reads() {
+    let world = World::new();
+    let broker = world.start().await;
+    let (mut client, name) = (Client::new(&broker), topic(TOPIC));
+    client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    write(&mut client, &producer, "a 1b c").await;
+    for _ in 0..2 {
+        let last = broker.last_message_id(&name).await.unwrap().position;
+        let stats = broker.topic_stats(&name).await.unwrap();
+        assert_eq!((last.entry.0, stats.ongoing_txn_count, stats.subscriptions["s"].msg_backlog), (0, 1, 1));
+        assert!(broker.topic_properties(&name).await.unwrap().is_empty());
+        assert_eq!(broker.terminate_topic(&name).await.unwrap_err().kind, BrokerErrorKind::PreconditionFailed);
+        broker.unload_topic(&name).await.unwrap();
+        let stored = ManagedLedger::stored(&world.store, &name.managed_ledger_name()).await.unwrap().unwrap();
+        let noted = stored.info.properties.iter().find(|one| one.key == "hulse.open-transactions-from");
+        assert_eq!(noted.unwrap().value, format!("{}:1", last.ledger.0));
+    }
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_last_message_is_found_behind_any_number_of_aborted_ones() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    write(&mut client, &producer, &format!("2a {} -1 +2", "1b ".repeat(2000))).await;
+    assert_eq!(broker.last_message_id(&topic(TOPIC)).await.unwrap().position.entry.0, 0);
+    broker.shutdown().await;
+}
+
+/// Messages of transactions all have one key. What is written, and what a reader finds after the next compaction.
+#[tokio::test]
+async fn compaction_keeps_the_newest_that_is_committed() {
+    let world = World::new();
+    let broker = world.start().await;
+    let (mut writer, name) = (Client::new(&broker), topic(TOPIC));
+    let producer = writer.produce_to(TOPIC).await.unwrap();
+    for (log, seen) in
+        [("1a", ""), ("+1 2b +2 3c -3", "b"), ("4d 5e +4", "d"), ("-5", "d"), ("6f 7g +7", "d"), ("+6", "g")]
+    {
+        write(&mut writer, &producer, log).await;
+        broker.compact_topic(&name).await.unwrap();
+        let ended = async || broker.compaction_status(&name).await.ok().filter(|is| *is != CompactionStatus::Running);
+        assert_eq!(eventually("compacted", ended).await, CompactionStatus::Succeeded, "{log}");
+        let mut client = Client::new(&broker);
+        let mut request = client.consumer(TOPIC, log, SubscriptionType::Exclusive);
+        (request.read_compacted, request.durable) = (true, false);
+        let reader = broker.subscribe(request).await.unwrap();
+        let last = reader.last_message_id().await.unwrap().position;
+        if seen.is_empty() {
+            assert_eq!(last.entry.0, -1, "{log}");
+            continue;
+        }
+        reader.flow(10);
+        let message = client.message().await;
+        assert_eq!((&*text(&message), message.position), (seen, last), "{log}");
+    }
+    broker.shutdown().await;
+}
+
+/// A broker that has coordinators.
+async fn coordinating(world: &World) -> Broker {
+    let broker = world.start_with(with_coordinators()).await;
+    broker.connect_coordinator(0).await.unwrap();
+    broker
+}
+
+fn with_coordinators() -> BrokerConfig {
+    BrokerConfig {
+        shards: Some(2),
+        transactions: Some(TransactionsConfig { max_active: Some(2) }),
+        connection_liveness_check_timeout: Duration::ZERO,
+        ..BrokerConfig::default()
+    }
+}
+
+async fn begin(broker: &Broker) -> Result<TxnId, CoordinatorError> {
+    broker.ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 60_000, owner: None }).await
+}
+
+async fn join(broker: &Broker, id: TxnId, topics: &[&str]) -> Result<TxnId, CoordinatorError> {
+    let participants = topics.iter().map(|topic| Participant::Topic((*topic).into())).collect();
+    let what = CoordinatorRequest::Join { id, caller: TransactionOwner::Anybody, participants };
+    broker.ask_coordinator(0, what).await
+}
+
+async fn finish(broker: &Broker, id: TxnId, outcome: Outcome) -> Result<TxnId, CoordinatorError> {
+    let what = CoordinatorRequest::End { id, caller: TransactionOwner::Anybody, outcome };
+    broker.ask_coordinator(0, what).await
+}
+
+const OTHER: &str = "persistent://public/default/other";
+
+#[tokio::test]
+async fn messages_to_several_topics_are_seen_together_or_never() {
+    let world = World::new();
+    let broker = coordinating(&world).await;
+    let mut writer = Client::new(&broker);
+    let (one, two) = (writer.produce_to(TOPIC).await.unwrap(), writer.produce_to(OTHER).await.unwrap());
+    for (payload, outcome) in [("a", Outcome::Committed), ("b", Outcome::Aborted), ("c", Outcome::Committed)] {
+        let id = begin(&broker).await.unwrap();
+        join(&broker, id, &[TOPIC, OTHER]).await.unwrap();
+        for producer in [&one, &two] {
+            producer.send(in_transaction(id, payload));
+            writer.receipt().await;
+        }
+        finish(&broker, id, outcome).await.unwrap();
+        let other = if outcome == Outcome::Committed { Outcome::Aborted } else { Outcome::Committed };
+        assert!(matches!(finish(&broker, id, other).await, Err(CoordinatorError::Refused(_))), "it is over");
+    }
+    for topic in [TOPIC, OTHER] {
+        let mut client = Client::new(&broker);
+        let consumer = client.subscribe(topic, "s", SubscriptionType::Exclusive).await.unwrap();
+        consumer.flow(10);
+        assert_eq!(client.messages(2).await, "a c", "{topic}");
+    }
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_coordinator_goes_on_after_a_restart() {
+    let world = World::new();
+    let broker = coordinating(&world).await;
+    let mut writer = Client::new(&broker);
+    let producer = writer.produce_to(TOPIC).await.unwrap();
+    let done = begin(&broker).await.unwrap();
+    finish(&broker, done, Outcome::Committed).await.unwrap();
+    let open = begin(&broker).await.unwrap();
+    join(&broker, open, &[TOPIC]).await.unwrap();
+    producer.send(in_transaction(open, "a"));
+    writer.receipt().await;
+    broker.shutdown().await;
+
+    let broker = coordinating(&world).await;
+    let next = begin(&broker).await.unwrap();
+    assert!(next > open && open > done, "no id comes twice: {done} {open} {next}");
+    let refused = begin(&broker).await;
+    assert!(matches!(refused, Err(CoordinatorError::Refused(Refusal::TooMany { .. }))), "two are open: {refused:?}");
+    finish(&broker, open, Outcome::Committed).await.unwrap();
+    let mut client = Client::new(&broker);
+    let _consumer = consumer(&mut client, "s").await;
+    assert_eq!(client.messages(1).await, "a");
+    // All of its log may go now, and its ids still do not begin anew.
+    finish(&broker, next, Outcome::Aborted).await.unwrap();
+    broker.shutdown().await;
+    let broker = coordinating(&world).await;
+    let after_all = begin(&broker).await.unwrap();
+    assert!(after_all > next, "{after_all} {next}");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn transactions_end_after_a_restart_although_no_client_comes_back() {
+    let world = World::new();
+    let broker = coordinating(&world).await;
+    let mut writer = Client::new(&broker);
+    writer.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
+    let producer = writer.produce_to(TOPIC).await.unwrap();
+    // The topic has not joined, so it is not even told of the time-out.
+    broker.ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 500, owner: None }).await.unwrap();
+    write(&mut writer, &producer, "0a b").await;
+    broker.shutdown().await;
+
+    let broker = world.start_with(with_coordinators()).await;
+    let mut client = Client::new(&broker);
+    let _consumer = consumer(&mut client, "s").await;
+    assert_eq!(client.messages(1).await, "b");
+    broker.shutdown().await;
+}

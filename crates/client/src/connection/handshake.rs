@@ -1,0 +1,121 @@
+//! How a connection begins: the socket, TLS where it is asked for, and who is who.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use pulsar_proto::frame::{DEFAULT_MAX_MESSAGE_BYTES, encode_command};
+use pulsar_proto::proto::{AuthData, CommandAuthResponse, CommandConnect, FeatureFlags};
+use pulsar_proto::{Command, Frame, FrameDecoder, PROTOCOL_VERSION};
+use tls::ClientTls;
+use tls::rustls::pki_types::ServerName;
+use tls::tokio_rustls::client::TlsStream;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::{READ_BYTES, Target};
+use crate::credentials::Credentials;
+use crate::error::ConnectError;
+
+/// What a connection goes on with.
+pub(super) struct Greeted {
+    pub(super) socket: Socket,
+    /// What came behind the handshake.
+    pub(super) buffer: BytesMut,
+    pub(super) max_message_bytes: usize,
+    /// The credentials that the server has taken.
+    pub(super) shown: Bytes,
+}
+
+pub(super) enum Socket {
+    Clear(TcpStream),
+    Secured(Box<TlsStream<TcpStream>>),
+}
+
+const CLIENT_VERSION: &str = concat!("hulse-", env!("CARGO_PKG_VERSION"));
+
+/// `tls`: `None` for a connection in clear.
+pub(super) async fn shake_hands(
+    target: &Target,
+    tls: Option<&ClientTls>,
+    credentials: &Credentials,
+) -> Result<Greeted, ConnectError> {
+    let address = &target.physical;
+    let failed = |source: std::io::Error| ConnectError::Connect { address: address.clone(), source: Arc::new(source) };
+    let mut socket = TcpStream::connect(address).await.map_err(failed)?;
+    // Batching is done above; a small last packet must not wait.
+    socket.set_nodelay(true).map_err(failed)?;
+    let Some(tls) = tls else {
+        let (buffer, max_message_bytes, shown) = greet(&mut socket, target, credentials).await?;
+        return Ok(Greeted { socket: Socket::Clear(socket), buffer, max_message_bytes, shown });
+    };
+    let failed = |source: std::io::Error| ConnectError::Tls { address: address.clone(), source: Arc::new(source) };
+    let host = address.rsplit_once(':').map_or(&**address, |(host, _)| host);
+    let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+    let host = ServerName::try_from(host).map_err(|error| failed(std::io::Error::other(error)))?;
+    let mut socket = tls.connector().connect(host, socket).await.map_err(failed)?;
+    let (buffer, max_message_bytes, shown) = greet(&mut socket, target, credentials).await?;
+    Ok(Greeted { socket: Socket::Secured(Box::new(socket)), buffer, max_message_bytes, shown })
+}
+
+async fn greet(
+    socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    target: &Target,
+    credentials: &Credentials,
+) -> Result<(BytesMut, usize, Bytes), ConnectError> {
+    let address = &target.physical;
+    let failed = |source: std::io::Error| ConnectError::Connect { address: address.clone(), source: Arc::new(source) };
+    let nothing = |source| ConnectError::Credentials { address: address.clone(), source };
+    let mut shown = credentials.shown(None).await.map_err(nothing)?;
+    let connect = CommandConnect {
+        client_version: CLIENT_VERSION.to_owned(),
+        protocol_version: Some(PROTOCOL_VERSION),
+        auth_method_name: Some(credentials.method().to_owned()),
+        auth_data: (!shown.is_empty()).then(|| shown.clone()),
+        proxy_to_broker_url: target.behind_proxy.clone(),
+        feature_flags: Some(FeatureFlags { supports_auth_refresh: Some(true), ..Default::default() }),
+        ..Default::default()
+    };
+    say(socket, connect.into()).await.map_err(failed)?;
+    let decoder = FrameDecoder::new(DEFAULT_MAX_MESSAGE_BYTES);
+    let mut buffer = BytesMut::with_capacity(READ_BYTES);
+    loop {
+        let frame = decoder.decode(&mut buffer);
+        match frame.map_err(|_| ConnectError::Handshake { address: address.clone() })? {
+            Some(Frame { command: Command::Connected(connected), .. }) => {
+                let max = connected.max_message_size.and_then(|max| usize::try_from(max).ok()).filter(|max| *max > 0);
+                return Ok((buffer, max.unwrap_or(DEFAULT_MAX_MESSAGE_BYTES), shown));
+            }
+            Some(Frame { command: Command::Error(error), .. }) => {
+                let (code, message) = (error.error(), error.message.clone());
+                return Err(ConnectError::Refused { address: address.clone(), code, message });
+            }
+            Some(Frame { command: Command::AuthChallenge(_), .. }) => {
+                shown = credentials.shown(Some(&shown)).await.map_err(nothing)?;
+                say(socket, answer(credentials, shown.clone())).await.map_err(failed)?;
+            }
+            Some(_) => return Err(ConnectError::Handshake { address: address.clone() }),
+            None if socket.read_buf(&mut buffer).await.map_err(failed)? == 0 => {
+                return Err(ConnectError::Handshake { address: address.clone() });
+            }
+            None => {}
+        }
+    }
+}
+
+async fn say(socket: &mut (impl AsyncWrite + Unpin), command: Command) -> std::io::Result<()> {
+    let mut bytes = BytesMut::new();
+    encode_command(command, &mut bytes);
+    socket.write_all(&bytes).await?;
+    socket.flush().await
+}
+
+/// To a server that wants to see credentials again.
+pub(super) fn answer(credentials: &Credentials, shown: Bytes) -> Command {
+    let response = AuthData { auth_method_name: Some(credentials.method().to_owned()), auth_data: Some(shown) };
+    let answer = CommandAuthResponse {
+        client_version: Some(CLIENT_VERSION.to_owned()),
+        response: Some(response),
+        protocol_version: Some(PROTOCOL_VERSION),
+    };
+    answer.into()
+}

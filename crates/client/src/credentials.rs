@@ -1,0 +1,176 @@
+//! How a client proves who it is: what is sent to a server with `CONNECT`, and again when the server asks for it.
+
+mod oauth2;
+mod plugin;
+
+use std::fmt;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use thiserror::Error;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use self::oauth2::OAuth2;
+pub use self::plugin::PluginError;
+
+/// What a client shows. Cheap to clone; all clones share tokens that were fetched. Without any, a client is nobody.
+///
+/// Its text names the method and nothing else.
+#[derive(Clone, Default)]
+pub struct Credentials {
+    proof: Arc<Proof>,
+}
+
+#[derive(Default)]
+enum Proof {
+    #[default]
+    Nothing,
+    Token(TokenSource),
+    Basic {
+        user: String,
+        password: String,
+    },
+    /// The certificate of the TLS connection.
+    Certificate(tls::Identity),
+    OAuth2(Box<OAuth2>),
+}
+
+/// Read anew for each connection: tokens are exchanged while a client runs.
+enum TokenSource {
+    Text(String),
+    File(PathBuf),
+    /// Of the environment.
+    Variable(String),
+    /// Program and arguments; what it prints is the token.
+    Program(Vec<String>),
+}
+
+/// Why there is nothing to show. Holds nothing secret.
+#[derive(Debug, Clone, Error)]
+pub enum CredentialsError {
+    #[error("cannot read the file {}", path.display())]
+    File { path: PathBuf, source: Arc<std::io::Error> },
+    #[error("{from} holds no token")]
+    Empty { from: String },
+    #[error("cannot run `{program}` for a token")]
+    Program { program: String, source: Arc<std::io::Error> },
+    #[error("`{program}` gave no token: {reason}")]
+    NoToken { program: String, reason: String },
+    #[error("{from} is no key of a client: expected JSON with client_id and client_secret")]
+    Key { from: String },
+    #[error("cannot get a token from the issuer {issuer}")]
+    Issuer { issuer: String, source: Arc<https::RequestError> },
+    #[error("the issuer {issuer} gave no token: {reason}")]
+    Refused { issuer: String, reason: String },
+}
+
+/// How long a program may take that prints a token.
+const PROGRAM_PATIENCE: Duration = Duration::from_secs(30);
+
+impl Credentials {
+    /// A token as it is.
+    pub fn token(token: impl Into<String>) -> Self {
+        Proof::Token(TokenSource::Text(token.into())).into()
+    }
+
+    /// The certificate that the connection must be opened with; for [`tls::ClientSettings`].
+    pub fn certificate(&self) -> Option<&tls::Identity> {
+        match &*self.proof {
+            Proof::Certificate(identity) => Some(identity),
+            _ => None,
+        }
+    }
+
+    /// What `Authorization` says in requests over HTTP. `None`: nothing is said there.
+    ///
+    /// # Errors
+    /// [`CredentialsError`].
+    pub async fn authorization(&self) -> Result<Option<String>, CredentialsError> {
+        let shown = self.shown(None).await?;
+        Ok(match &*self.proof {
+            Proof::Token(_) | Proof::OAuth2(_) => Some(format!("Bearer {}", String::from_utf8_lossy(&shown))),
+            Proof::Basic { .. } => Some(format!("Basic {}", BASE64_STANDARD.encode(shown))),
+            Proof::Nothing | Proof::Certificate(_) => None,
+        })
+    }
+
+    /// The name by which a server finds its side of it.
+    pub fn method(&self) -> &'static str {
+        match &*self.proof {
+            Proof::Nothing => "none",
+            Proof::Token(_) | Proof::OAuth2(_) => "token",
+            Proof::Basic { .. } => "basic",
+            Proof::Certificate(_) => "tls",
+        }
+    }
+
+    /// What goes with the method. `spent`: what was shown before, which the server no longer takes.
+    ///
+    /// # Errors
+    /// [`CredentialsError`].
+    pub async fn shown(&self, spent: Option<&[u8]>) -> Result<Bytes, CredentialsError> {
+        let token = match &*self.proof {
+            Proof::Nothing | Proof::Certificate(_) => return Ok(Bytes::new()),
+            Proof::Basic { user, password } => format!("{user}:{password}"),
+            Proof::Token(source) => source.read().await?,
+            Proof::OAuth2(issuer) => issuer.token(spent).await?,
+        };
+        Ok(token.into())
+    }
+}
+
+impl From<Proof> for Credentials {
+    fn from(proof: Proof) -> Self {
+        Credentials { proof: Arc::new(proof) }
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Credentials({})", self.method())
+    }
+}
+
+impl TokenSource {
+    async fn read(&self) -> Result<String, CredentialsError> {
+        let (token, from) = match self {
+            TokenSource::Text(token) => (token.clone(), "the given text".to_owned()),
+            TokenSource::File(path) => {
+                let failed = |source| CredentialsError::File { path: path.clone(), source: Arc::new(source) };
+                (std::fs::read_to_string(path).map_err(failed)?, path.display().to_string())
+            }
+            TokenSource::Variable(name) => (std::env::var(name).unwrap_or_default(), format!("the variable {name}")),
+            TokenSource::Program(command) => (print_of(command).await?, format!("what `{}` prints", command[0])),
+        };
+        // Editors and `echo` end a file with a new line.
+        match token.trim() {
+            "" => Err(CredentialsError::Empty { from }),
+            token => Ok(token.to_owned()),
+        }
+    }
+}
+
+async fn print_of(command: &[String]) -> Result<String, CredentialsError> {
+    let [program, arguments @ ..] = command else { return Ok(String::new()) };
+    let no_token = |reason: String| CredentialsError::NoToken { program: program.clone(), reason };
+    let mut running = Command::new(program);
+    // What it has to say against it, it says to whoever runs us.
+    running.args(arguments).stdin(Stdio::null()).stderr(Stdio::inherit()).kill_on_drop(true);
+    let done = timeout(PROGRAM_PATIENCE, running.output()).await;
+    let done = done.map_err(|_| no_token(format!("it did not end within {PROGRAM_PATIENCE:?}")))?;
+    let done =
+        done.map_err(|source| CredentialsError::Program { program: program.clone(), source: Arc::new(source) })?;
+    match done.status.success() {
+        true => Ok(String::from_utf8_lossy(&done.stdout).into_owned()),
+        false => Err(no_token(done.status.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests;

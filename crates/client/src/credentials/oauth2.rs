@@ -1,0 +1,210 @@
+//! Tokens of an issuer, for a client that has an id and a secret there: OAuth 2.0, RFC 6749 section 4.4.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use https::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
+use https::{Limits, Method, Request, StatusCode, escaped};
+use serde::Deserialize;
+use tls::{ClientSettings, ClientTls};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::CredentialsError;
+use super::plugin::{PluginError, file};
+
+pub(super) struct OAuth2 {
+    issuer: String,
+    /// Where the issuer tells its addresses.
+    about: String,
+    key: KeySource,
+    audience: Option<String>,
+    scope: Option<String>,
+    tls: Option<ClientTls>,
+    /// Who holds it may fetch; the others wait and then share.
+    kept: Mutex<Option<Kept>>,
+}
+
+/// Read anew for each token.
+enum KeySource {
+    File(PathBuf),
+    Text(String),
+}
+
+struct Kept {
+    token: String,
+    until: Instant,
+}
+
+/// What the issuer gives a client to keep.
+#[derive(Deserialize)]
+struct KeyFile {
+    client_id: String,
+    client_secret: String,
+}
+
+#[derive(Deserialize)]
+struct About {
+    token_endpoint: String,
+}
+
+#[derive(Deserialize)]
+struct Granted {
+    access_token: String,
+    /// Seconds.
+    #[serde(default)]
+    expires_in: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Denied {
+    error: String,
+    #[serde(default)]
+    error_description: Option<String>,
+}
+
+const PLUGIN: &str = "oauth2";
+const EXPECTED: &str = "{\"issuerUrl\":\"https://…\",\"privateKey\":\"file:///PATH\",\"audience\":\"…\"}";
+const LIMITS: Limits = Limits { time: Duration::from_secs(30), answer_bytes: 1 << 20 };
+/// For a token that does not tell.
+const SHORT_LIFE: Duration = Duration::from_secs(60);
+
+impl OAuth2 {
+    pub(super) fn new(params: &BTreeMap<String, String>) -> Result<Self, PluginError> {
+        let value =
+            |name: &str| params.get(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
+        let needed = |missing: &'static str| {
+            value(missing).ok_or(PluginError::Missing { plugin: PLUGIN, missing, expected: EXPECTED })
+        };
+        let path = |name: &str| value(name).map(PathBuf::from);
+        if let Some(name) = ["connectTimeout", "readTimeout"].into_iter().find(|name| params.contains_key(*name)) {
+            let way_out = "leave it out, an issuer has 30 seconds to answer";
+            return Err(PluginError::Parameter { plugin: PLUGIN, name: name.to_owned(), way_out });
+        }
+        if value("type").is_some_and(|kind| kind != "client_credentials") {
+            return Err(PluginError::Value { plugin: PLUGIN, name: "type", expected: "client_credentials" });
+        }
+        let issuer = needed("issuerUrl")?;
+        let expected = "an address that begins with https://, or http:// for trials";
+        let tls = match issuer.split_once("://") {
+            Some(("https", _)) => {
+                let identity = path("tlsCertFile").zip(path("tlsKeyFile"));
+                let identity = identity.map(|(certificates, key)| tls::Identity { certificates, key });
+                let trusted = path("trustCertsFilePath");
+                Some(ClientTls::new(ClientSettings { trusted, identity, ..ClientSettings::default() })?)
+            }
+            Some(("http", _)) => None,
+            _ => return Err(PluginError::Value { plugin: PLUGIN, name: "issuerUrl", expected }),
+        };
+        let wellknown =
+            value("wellKnownMetadataPath").unwrap_or_else(|| "/.well-known/openid-configuration".to_owned());
+        let about = format!("{}/{}", issuer.trim_end_matches('/'), wellknown.trim_start_matches('/'));
+        let key = KeySource::parse(&needed("privateKey")?)?;
+        Ok(OAuth2 {
+            issuer,
+            about,
+            key,
+            audience: value("audience"),
+            scope: value("scope"),
+            tls,
+            kept: Mutex::default(),
+        })
+    }
+
+    /// One that holds for a while yet, and is another than `spent`.
+    pub(super) async fn token(&self, spent: Option<&[u8]>) -> Result<String, CredentialsError> {
+        let mut kept = self.kept.lock().await;
+        let is_good = |kept: &&Kept| Instant::now() < kept.until && Some(kept.token.as_bytes()) != spent;
+        if let Some(kept) = kept.as_ref().filter(is_good) {
+            return Ok(kept.token.clone());
+        }
+        let asked_at = Instant::now();
+        let Granted { access_token: token, expires_in } = self.fetch().await?;
+        let life = expires_in.map_or(SHORT_LIFE, |seconds| Duration::from_secs(seconds.min(u64::from(u32::MAX))));
+        // Shown with its last tenth left, it could end on the way.
+        *kept = Some(Kept { token: token.clone(), until: asked_at + life * 9 / 10 });
+        Ok(token)
+    }
+
+    async fn fetch(&self) -> Result<Granted, CredentialsError> {
+        let key = self.key.read()?;
+        let (status, about) = self.ask(Request::get(&self.about)).await?;
+        let about: Option<About> = serde_json::from_slice(&about).ok().filter(|_| status.is_success());
+        let about = about.ok_or_else(|| self.refused(format!("it does not tell where it gives tokens ({status})")))?;
+        let endpoint = about.token_endpoint;
+        if self.tls.is_some() && !endpoint.starts_with("https://") {
+            return Err(self.refused("it gives tokens in clear, where a secret can be read by others".to_owned()));
+        }
+        let mut form = format!(
+            "grant_type=client_credentials&client_id={}&client_secret={}",
+            escaped(&key.client_id),
+            escaped(&key.client_secret)
+        );
+        for (name, value) in [("audience", &self.audience), ("scope", &self.scope)] {
+            if let Some(value) = value {
+                form.push_str(&format!("&{name}={}", escaped(value)));
+            }
+        }
+        let mut request = Request { method: Method::POST, body: form.into(), ..Request::get(&endpoint) };
+        request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+        let (status, answer) = self.ask(request).await?;
+        if !status.is_success() {
+            let denied: Option<Denied> = serde_json::from_slice(&answer).ok();
+            let reason = denied.map(|Denied { error, error_description }| match error_description {
+                Some(description) => format!("{error}, {description}"),
+                None => error,
+            });
+            return Err(self.refused(reason.unwrap_or_else(|| status.to_string())));
+        }
+        let granted: Option<Granted> = serde_json::from_slice(&answer).ok();
+        let granted = granted.filter(|granted| !granted.access_token.is_empty());
+        granted.ok_or_else(|| self.refused("its answer holds none".to_owned()))
+    }
+
+    async fn ask(&self, mut request: Request<'_>) -> Result<(StatusCode, bytes::Bytes), CredentialsError> {
+        request.headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
+        let answer = https::send(request, LIMITS, self.tls.as_ref()).await;
+        let failed = |source| CredentialsError::Issuer { issuer: self.issuer.clone(), source: Arc::new(source) };
+        answer.map(|answer| (answer.status, answer.body)).map_err(failed)
+    }
+
+    fn refused(&self, reason: String) -> CredentialsError {
+        CredentialsError::Refused { issuer: self.issuer.clone(), reason }
+    }
+}
+
+impl KeySource {
+    /// `file:///PATH`, `data:application/json;base64,…`, or a path.
+    fn parse(text: &str) -> Result<Self, PluginError> {
+        let expected = "file:///PATH, or data:application/json;base64,TEXT";
+        let wrong = || PluginError::Value { plugin: PLUGIN, name: "privateKey", expected };
+        match text.split_once(':') {
+            Some(("file", path)) => Ok(KeySource::File(file(path))),
+            Some(("data", data)) => {
+                let (kind, data) = data.split_once(',').ok_or_else(wrong)?;
+                if !kind.ends_with(";base64") {
+                    return Ok(KeySource::Text(data.to_owned()));
+                }
+                let json = BASE64_STANDARD.decode(data).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+                Ok(KeySource::Text(json.ok_or_else(wrong)?))
+            }
+            Some(_) => Err(wrong()),
+            None => Ok(KeySource::File(text.into())),
+        }
+    }
+
+    fn read(&self) -> Result<KeyFile, CredentialsError> {
+        let (text, from) = match self {
+            KeySource::Text(text) => (text.clone(), "privateKey".to_owned()),
+            KeySource::File(path) => {
+                let failed = |source| CredentialsError::File { path: path.clone(), source: Arc::new(source) };
+                (std::fs::read_to_string(path).map_err(failed)?, path.display().to_string())
+            }
+        };
+        serde_json::from_str(&text).map_err(|_| CredentialsError::Key { from })
+    }
+}

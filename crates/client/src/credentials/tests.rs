@@ -1,0 +1,153 @@
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+use super::Credentials;
+
+const CLASSES: &str = "org.apache.pulsar.client.impl.auth.";
+
+/// Method and data as they go into `CONNECT`, or the error.
+async fn shown(plugin: &str, params: &str) -> Result<(&'static str, String), String> {
+    let credentials = Credentials::from_plugin(plugin, params).map_err(|error| error.to_string())?;
+    assert_eq!(format!("{credentials:?}"), format!("Credentials({})", credentials.method()));
+    let data = credentials.shown(None).await.map_err(|error| error.to_string())?;
+    Ok((credentials.method(), String::from_utf8(data.to_vec()).unwrap()))
+}
+
+#[tokio::test]
+async fn plugins_and_what_they_show() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("a token");
+    std::fs::write(&path, "a.b.c\n").unwrap();
+    let address = format!("file://{}", path.to_str().unwrap().replace(' ', "%20"));
+    let class = |name: &str| format!("{CLASSES}{name}");
+    for (plugin, params, expected) in [
+        ("", "", Ok(("none", ""))),
+        (&*class("AuthenticationDisabled"), "", Ok(("none", ""))),
+        ("token", "a.b.c", Ok(("token", "a.b.c"))),
+        (&*class("AuthenticationToken"), "token:a.b.c", Ok(("token", "a.b.c"))),
+        ("token", "{\"token\":\"a.b.c\"}", Ok(("token", "a.b.c"))),
+        ("token", &*address, Ok(("token", "a.b.c"))),
+        ("token", "exec:echo a.b.c", Ok(("token", "a.b.c"))),
+        ("token", "exec:true s3cret", Err("what `true` prints holds no token")),
+        ("token", "exec:false", Err("`false` gave no token: exit status: 1")),
+        ("token", "exec:/no/such/program", Err("cannot run `/no/such/program` for a token")),
+        ("token", "env:HULSE_NO_SUCH_VARIABLE", Err("the variable HULSE_NO_SUCH_VARIABLE holds no token")),
+        ("token", "file:///no/such/file", Err("cannot read the file /no/such/file")),
+        ("token", "", Err("the parameters of `token` lack a token: expected a token, file:///PATH")),
+        ("token", "{\"other\":1}", Err("lack a token")),
+        (&*class("AuthenticationBasic"), "{\"userId\":\"u\",\"password\":\"p:q\"}", Ok(("basic", "u:p:q"))),
+        ("basic", "userId:u,password:p", Ok(("basic", "u:p"))),
+        ("basic", "{\"userId\":\"u\"}", Err("lack password")),
+        (&*class("AuthenticationTls"), "tlsCertFile:/c.pem,tlsKeyFile:/k.pem", Ok(("tls", ""))),
+        ("tls", "tlsCertFile:/c.pem", Err("lack tlsKeyFile")),
+        ("oauth2", "{}", Err("lack issuerUrl")),
+        ("oauth2", "{\"issuerUrl\":\"ftp://a\"}", Err("issuerUrl of `oauth2` is wrong")),
+        ("oauth2", "{\"issuerUrl\":\"http://a\",\"privateKey\":\"https://a\"}", Err("privateKey of `oauth2` is wrong")),
+        ("oauth2", "{\"issuerUrl\":\"http://a\",\"readTimeout\":\"PT1S\"}", Err("leave it out")),
+        (&*class("AuthenticationKeyStoreTls"), "", Err("keytool")),
+        (&*class("AuthenticationAthenz"), "", Err("expected token, basic, tls or oauth2")),
+    ] {
+        match (shown(plugin, params).await, expected) {
+            (Ok((method, data)), Ok(expected)) => assert_eq!((method, &*data), expected, "{plugin} {params}"),
+            (Err(error), Err(expected)) => assert!(error.contains(expected), "{plugin} {params}: {error}"),
+            (got, expected) => panic!("{plugin} {params}: {got:?} instead of {expected:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn over_http_they_are_a_header() {
+    for (plugin, params, expected) in [
+        ("", "", None),
+        ("token", "a.b.c", Some("Bearer a.b.c")),
+        ("basic", "userId:u,password:p", Some("Basic dTpw")),
+        ("tls", "tlsCertFile:/c.pem,tlsKeyFile:/k.pem", None),
+    ] {
+        let header = Credentials::from_plugin(plugin, params).unwrap().authorization().await.unwrap();
+        assert_eq!(header.as_deref(), expected, "{plugin}");
+    }
+}
+
+/// Answers `about` when it is asked for its addresses and grants tokens `1`, `2`, … that hold for `seconds`, or what `denied` says.
+async fn issuer(seconds: u64, denied: Option<&'static str>) -> (String, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (granted, own_url) = (Arc::new(AtomicUsize::new(0)), url.clone());
+    let count = granted.clone();
+    tokio::spawn(async move {
+        loop {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let mut request = Vec::new();
+            let is_whole = |request: &[u8]| {
+                let text = String::from_utf8_lossy(request);
+                text.starts_with("GET") && text.ends_with("\r\n\r\n") || text.ends_with("&audience=for%20us")
+            };
+            while !is_whole(&request) {
+                assert_ne!(socket.read_buf(&mut request).await.unwrap(), 0, "{}", String::from_utf8_lossy(&request));
+            }
+            let request = String::from_utf8(request).unwrap();
+            let (status, body) = match (request.lines().next().unwrap(), denied) {
+                ("GET /a/.well-known/openid-configuration HTTP/1.1", _) => {
+                    ("200 OK", format!("{{\"token_endpoint\":\"{own_url}/token\"}}"))
+                }
+                ("POST /token HTTP/1.1", Some(denied)) => ("401 Unauthorized", denied.to_owned()),
+                ("POST /token HTTP/1.1", None) => {
+                    assert!(
+                        request.contains("grant_type=client_credentials&client_id=me&client_secret=s%26t"),
+                        "{request}"
+                    );
+                    let token = count.fetch_add(1, Ordering::Relaxed) + 1;
+                    ("200 OK", format!("{{\"access_token\":\"{token}\",\"expires_in\":{seconds}}}"))
+                }
+                (other, _) => panic!("{other}"),
+            };
+            let answer = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            socket.write_all(answer.as_bytes()).await.unwrap();
+        }
+    });
+    (url, granted)
+}
+
+fn client_of(issuer: &str, folder: &tempfile::TempDir) -> Credentials {
+    let key = folder.path().join("key.json");
+    std::fs::write(&key, "{\"type\":\"client_credentials\",\"client_id\":\"me\",\"client_secret\":\"s&t\"}").unwrap();
+    let params = serde_json::json!({
+        "issuerUrl": format!("{issuer}/a/"), "privateKey": format!("file://{}", key.display()), "audience": "for us",
+    });
+    let class = "org.apache.pulsar.client.impl.auth.oauth2.AuthenticationOAuth2";
+    Credentials::from_plugin(class, &params.to_string()).unwrap()
+}
+
+#[tokio::test]
+async fn tokens_of_an_issuer_are_kept_while_they_hold() {
+    let folder = tempfile::tempdir().unwrap();
+    let (url, granted) = issuer(3600, None).await;
+    let credentials = client_of(&url, &folder);
+    let (one, two) = tokio::join!(credentials.shown(None), credentials.shown(None));
+    assert_eq!((&*one.unwrap(), &*two.unwrap(), credentials.method()), (&b"1"[..], &b"1"[..], "token"));
+    // A server that no longer takes one gets another; who is late with that shares it.
+    assert_eq!(credentials.shown(Some(b"1")).await.unwrap(), "2");
+    assert_eq!(credentials.shown(Some(b"1")).await.unwrap(), "2");
+    assert_eq!(granted.load(Ordering::Relaxed), 2);
+    let (url, _) = issuer(0, None).await;
+    let credentials = client_of(&url, &folder);
+    for expected in ["1", "2"] {
+        assert_eq!(credentials.shown(None).await.unwrap(), expected.as_bytes());
+    }
+}
+
+#[tokio::test]
+async fn an_issuer_that_refuses_says_why() {
+    let folder = tempfile::tempdir().unwrap();
+    for (denied, expected) in [
+        ("{\"error\":\"invalid_client\",\"error_description\":\"who?\"}", "gave no token: invalid_client, who?"),
+        ("no JSON", "gave no token: 401 Unauthorized"),
+    ] {
+        let (url, _) = issuer(0, Some(denied)).await;
+        let error = client_of(&url, &folder).shown(None).await.unwrap_err().to_string();
+        assert!(error.ends_with(expected) && !error.contains("s&t"), "{error}");
+    }
+}

@@ -1,0 +1,36 @@
+//! Compacts entries that nobody has checked. Used by the fuzzer and by `tests/hostile.rs`.
+
+use bytes::{Buf as _, Bytes};
+
+use compaction::{FirstPass, Next, Rules, entry};
+use pulsar_proto::MessageId;
+
+/// The input is read as an entry of a compacted ledger, and as entries of a topic: a byte of length, then so many bytes.
+pub(crate) fn compact_anything(input: &[u8]) {
+    let input = Bytes::copy_from_slice(input);
+    if let Ok((at, block)) = entry::decode(input.clone()) {
+        assert!(entry::decode(entry::encode(&at, &block)).is_ok());
+    }
+    let mut entries = Vec::new();
+    let mut rest = input;
+    while let Ok(len) = rest.try_get_u8() {
+        entries.push(rest.split_to(usize::from(len).min(rest.len())));
+    }
+    let rules = Rules { retain_keyless: entries.len() % 2 == 0, keys_per_pass: 3, max_batch_bytes: 1 << 16 };
+    let mut first = FirstPass::new(rules);
+    let mut second = loop {
+        for (entry, number) in entries.iter().zip(0..) {
+            if first.see(MessageId::new(1, number, -1), entry).is_err() {
+                return;
+            }
+        }
+        match first.finish().expect("every pass saw the same entries") {
+            Next::Again(next) => first = next,
+            Next::Second(second) => break second,
+        }
+    };
+    for (entry, number) in entries.iter().zip(0..) {
+        second.see(MessageId::new(1, number, -1), entry).expect("the first pass took the same entries");
+    }
+    second.finish().expect("both passes saw the same entries");
+}

@@ -1,0 +1,59 @@
+//! Messages that were too large for one entry: clients put them together again when the last chunk has come.
+
+use rustc_hash::FxHashMap;
+
+use crate::walk::{Key, Place};
+
+/// One chunk, as its metadata describe it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Chunk<'a> {
+    pub(crate) uuid: &'a str,
+    pub(crate) id: i32,
+    pub(crate) count: i32,
+}
+
+/// The chunked messages that have begun and not ended yet.
+#[derive(Debug, Default)]
+pub(crate) struct OpenChunks {
+    open: FxHashMap<Key, Open>,
+}
+
+#[derive(Debug)]
+struct Open {
+    /// Stands for the whole message.
+    first: Place,
+    next_id: i32,
+}
+
+impl OpenChunks {
+    /// The place of the message that the chunk belongs to, and whether that is whole now.
+    ///
+    /// `None`: no client uses this chunk. It came a second time, or one before it is missing.
+    pub(crate) fn add(&mut self, chunk: Chunk<'_>, place: Place) -> Option<(Place, bool)> {
+        let message = Key::of(chunk.uuid);
+        if chunk.id == 0 {
+            // A producer that lost its connection begins again.
+            self.open.insert(message, Open { first: place, next_id: 0 });
+        }
+        let open = self.open.get_mut(&message)?;
+        if chunk.id < open.next_id {
+            return None;
+        }
+        let first = open.first;
+        let fits = chunk.id == open.next_id;
+        let is_last = chunk.id.checked_add(1) == Some(chunk.count);
+        open.next_id += 1;
+        if is_last || !fits {
+            self.open.remove(&message);
+        }
+        fits.then_some((first, is_last))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.open.len()
+    }
+
+    pub(crate) fn places(&self) -> impl Iterator<Item = Place> + '_ {
+        self.open.values().map(|open| open.first)
+    }
+}

@@ -1,0 +1,228 @@
+//! What both passes see alike: the messages of a topic one after the other, with their keys.
+
+use bytes::Bytes;
+use pulsar_proto::message_metadata::MetadataPeek;
+use pulsar_proto::proto::CompressionType;
+use pulsar_proto::{MessageId, PayloadBlock, entry_metadata};
+use sha2::{Digest as _, Sha256};
+
+use crate::batch::{Left, thin_out};
+use crate::chunks::{Chunk, OpenChunks};
+use crate::passes::{CompactionError, Rules};
+
+/// A key by its hash: half of a SHA-256, so that no two keys of a topic are ever taken for one. Whoever must tell keys apart keeps only this.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Key(pub(crate) [u64; 2]);
+
+impl Key {
+    pub(crate) fn of(text: &str) -> Self {
+        let hash = Sha256::digest(text);
+        let half = |at: usize| u64::from_le_bytes(std::array::from_fn(|index| hash[at + index]));
+        Key([half(0), half(8)])
+    }
+}
+
+/// A message by its number among those seen; every pass numbers them alike.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Place(pub(crate) u64);
+
+/// A message with a key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Keyed<'a> {
+    pub(crate) key: &'a str,
+    pub(crate) place: Place,
+    pub(crate) kind: Kind,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Kind {
+    Value,
+    /// Removes its key, and is not needed itself.
+    Tombstone,
+    /// Comes before the last chunk of a message, which is the value.
+    Beginning,
+}
+
+/// Goes through the entries in order.
+#[derive(Debug)]
+pub(crate) struct Walk {
+    rules: Rules,
+    entries: u64,
+    messages: u64,
+    last: Option<MessageId>,
+    chunks: OpenChunks,
+    /// There was an entry whose keys only its readers know. From then on a tombstone may remove one of them, and must reach them.
+    was_sealed: bool,
+    removed: u64,
+}
+
+impl Walk {
+    pub(crate) fn new(rules: Rules) -> Self {
+        Walk {
+            rules,
+            entries: 0,
+            messages: 0,
+            last: None,
+            chunks: OpenChunks::default(),
+            was_sealed: false,
+            removed: 0,
+        }
+    }
+
+    /// How many entries were seen, and which was the last.
+    pub(crate) fn seen(&self) -> (u64, Option<MessageId>) {
+        (self.entries, self.last)
+    }
+
+    /// How many messages have a place.
+    pub(crate) fn messages(&self) -> u64 {
+        self.messages
+    }
+
+    pub(crate) fn chunks(&self) -> &OpenChunks {
+        &self.chunks
+    }
+
+    /// How many messages did not stay.
+    pub(crate) fn removed(&self) -> u64 {
+        self.removed
+    }
+
+    /// Takes the next entry and gives back what is left of it. Whether a message with a key `stays` is for the pass to say.
+    /// Of transactions it is to be given only what is committed.
+    pub(crate) fn next(
+        &mut self,
+        at: MessageId,
+        entry: &Bytes,
+        stays: impl FnMut(Keyed<'_>) -> bool,
+    ) -> Result<Option<Bytes>, CompactionError> {
+        if let Some(last) = self.last.filter(|last| (at.ledger_id, at.entry_id) <= (last.ledger_id, last.entry_id)) {
+            return Err(CompactionError::OutOfOrder { at, last });
+        }
+        self.entries += 1;
+        self.last = Some(at);
+        match self.take(entry, stays) {
+            Ok(left) => Ok(left),
+            Err(Sealed) => {
+                self.was_sealed = true;
+                Ok(Some(entry.clone()))
+            }
+        }
+    }
+
+    fn take(&mut self, entry: &Bytes, mut stays: impl FnMut(Keyed<'_>) -> bool) -> Result<Option<Bytes>, Sealed> {
+        let prefix_len = entry_metadata::prefix_len(entry).map_err(|_| Sealed)?;
+        let block = PayloadBlock::parse(entry.slice(prefix_len..)).map_err(|_| Sealed)?;
+        let metadata = MetadataPeek::parse(block.metadata().map_err(|_| Sealed)?).map_err(|_| Sealed)?;
+        if metadata.marker_type.is_some() {
+            self.removed += 1;
+            return Ok(None);
+        }
+        if metadata.is_batch() && !metadata.encrypted {
+            return self.take_batch(entry, &block, &metadata, stays);
+        }
+        // The metadata of a batch name the key of its first message.
+        if metadata.is_batch() && (metadata.messages() > 1 || metadata.partition_key.is_none()) {
+            return Err(Sealed);
+        }
+        let place = self.place();
+        let payload_len = block.payload().map_err(|_| Sealed)?.len();
+        let (place, kind) = match chunk(&metadata) {
+            None if is_tombstone(&metadata, payload_len) => (place, self.tombstone()),
+            None => (place, Kind::Value),
+            Some(chunk) => match self.chunks.add(chunk, place) {
+                Some((message, true)) => (message, Kind::Value),
+                Some((message, false)) => (message, Kind::Beginning),
+                None => return Ok(None),
+            },
+        };
+        let stays = match metadata.partition_key {
+            Some(key) => stays(Keyed { key, place, kind }),
+            None => self.rules.retain_keyless,
+        };
+        self.removed += u64::from(!stays);
+        Ok(stays.then(|| entry.clone()))
+    }
+
+    fn take_batch(
+        &mut self,
+        entry: &Bytes,
+        block: &PayloadBlock,
+        metadata: &MetadataPeek<'_>,
+        mut stays: impl FnMut(Keyed<'_>) -> bool,
+    ) -> Result<Option<Bytes>, Sealed> {
+        let (tombstone, Rules { retain_keyless, max_batch_bytes, .. }) = (self.tombstone(), self.rules);
+        let left = thin_out(block, metadata, max_batch_bytes, |_, single| {
+            let place = self.place();
+            let stays = match &single.partition_key {
+                Some(key) => {
+                    let is_tombstone = single.null_value() || single.payload_size == 0;
+                    let kind = if is_tombstone { tombstone } else { Kind::Value };
+                    stays(Keyed { key, place, kind })
+                }
+                None => retain_keyless,
+            };
+            self.removed += u64::from(!stays);
+            stays
+        });
+        let left = left.map_err(|_| Sealed)?;
+        Ok(match left {
+            Left::Nothing => None,
+            Left::Everything => Some(entry.clone()),
+            Left::Some(rest) => {
+                let prefix = &entry[..entry.len() - block.bytes().len()];
+                Some([prefix, &rest].concat().into())
+            }
+        })
+    }
+
+    fn place(&mut self) -> Place {
+        self.messages += 1;
+        Place(self.messages - 1)
+    }
+
+    fn tombstone(&self) -> Kind {
+        if self.was_sealed { Kind::Value } else { Kind::Tombstone }
+    }
+}
+
+/// The place in its batch of the last message that an entry still holds; -1: it is no batch.
+pub fn last_message(entry: &Bytes, max_batch_bytes: usize) -> i32 {
+    let Ok(block) = entry_metadata::strip(entry.clone()).map(PayloadBlock::parse) else { return -1 };
+    let Ok(Ok(metadata)) = block.as_ref().map(|block| block.metadata().map(MetadataPeek::parse)) else { return -1 };
+    let (Ok(block), Ok(metadata)) = (&block, metadata) else { return -1 };
+    if !metadata.is_batch() {
+        return -1;
+    }
+    let mut last = metadata.messages() - 1;
+    if !metadata.encrypted {
+        let mut living = None;
+        let read = thin_out(block, &metadata, max_batch_bytes, |index, _| {
+            living = Some(index);
+            true
+        });
+        last = living.filter(|_| read.is_ok()).unwrap_or(last);
+    }
+    i32::try_from(last).unwrap_or(i32::MAX)
+}
+
+/// Nobody but the topic's readers can tell which messages an entry holds: it stays as it is.
+struct Sealed;
+
+fn chunk<'a>(metadata: &MetadataPeek<'a>) -> Option<Chunk<'a>> {
+    let count = metadata.num_chunks_from_msg.filter(|count| *count > 1)?;
+    Some(Chunk { uuid: metadata.uuid?, id: metadata.chunk_id?, count })
+}
+
+/// Whether a message outside of batches has no value. Not every client says so in `null_value`.
+fn is_tombstone(metadata: &MetadataPeek<'_>, payload_len: usize) -> bool {
+    let is_empty = match metadata.compression {
+        // What codecs make of nothing is not empty.
+        CompressionType::None => payload_len <= if metadata.encrypted { GCM_TAG_LEN } else { 0 },
+        _ => metadata.uncompressed_size_bytes == 0,
+    };
+    metadata.null_value || is_empty
+}
+
+/// What encryption (AES-GCM, in every client) adds to a payload.
+const GCM_TAG_LEN: usize = 16;

@@ -1,0 +1,118 @@
+//! The line that each administrative change leaves in the log.
+
+use std::net::SocketAddr;
+
+use axum::http::{Method, StatusCode};
+use tracing::info;
+
+/// A request that is to change something, and what came of it. Reading leaves no line.
+///
+/// Its lines have a target of their own, `audit`, so that the log's filter can keep or drop them alone.
+#[derive(Clone, Copy, Debug)]
+pub struct Change<'a> {
+    /// Who has proved to be himself; `None`: nobody was asked to.
+    pub role: Option<&'a str>,
+    /// For whom a proxy asks.
+    pub original: Option<&'a str>,
+    pub from: Option<SocketAddr>,
+    pub method: &'a Method,
+    /// Path and query: what is done, and to what.
+    pub path: &'a str,
+    pub status: StatusCode,
+}
+
+impl Change<'_> {
+    /// Whether requests with this method change nothing.
+    pub fn is_reading(method: &Method) -> bool {
+        method.is_safe()
+    }
+
+    /// Text of strangers is quoted and escaped by whoever writes the log: it cannot look like another field or line.
+    pub fn note(&self) {
+        let Self { role, original, from, method, path, status } = *self;
+        let from = from.map(|address| address.to_string());
+        info!(
+            target: "audit",
+            role,
+            original,
+            from,
+            method = method.as_str(),
+            path,
+            status = status.as_u16(),
+            "administrative change"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    #[derive(Clone, Default)]
+    struct Log(Arc<Mutex<Vec<u8>>>);
+
+    impl Write for Log {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            self.0.lock().extend_from_slice(bytes);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// What the log holds after one change; `json`: as machines read it.
+    fn line(json: bool, change: Change<'_>) -> String {
+        let log = Log::default();
+        let writer = log.clone();
+        let builder = tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).without_time();
+        let note = || change.note();
+        if json {
+            tracing::subscriber::with_default(builder.json().flatten_event(true).finish(), note);
+        } else {
+            tracing::subscriber::with_default(builder.finish(), note);
+        }
+        let bytes = log.0.lock().clone();
+        String::from_utf8(bytes).unwrap()
+    }
+
+    #[test]
+    fn a_line_says_who_from_where_what_and_with_which_result() {
+        let change = Change {
+            role: Some("ops"),
+            original: None,
+            from: Some(SocketAddr::from(([10, 0, 0, 5], 40000))),
+            method: &Method::DELETE,
+            path: "/admin/v2/tenants/acme?force=true",
+            status: StatusCode::NO_CONTENT,
+        };
+        let expected = r#"INFO audit: administrative change role="ops" from="10.0.0.5:40000" method="DELETE" path="/admin/v2/tenants/acme?force=true" status=204"#;
+        assert_eq!(line(false, change).trim(), expected);
+    }
+
+    #[test]
+    fn nobody_forges_a_line_by_his_name() {
+        let forged = "eve\" status=204\n INFO audit: administrative change role=\"ops\"\r\u{1b}[2K\u{85}\u{2028}";
+        let change = Change {
+            role: Some(forged),
+            original: Some(forged),
+            from: None,
+            method: &Method::POST,
+            path: "/x",
+            status: StatusCode::FORBIDDEN,
+        };
+        let text = line(false, change);
+        assert_eq!(text.lines().count(), 1, "{text}");
+        assert!(!text.trim_end().contains(char::is_control), "{text:?}");
+        assert!(text.contains(r#"role="eve\" status=204\n"#) && text.ends_with("status=403\n"), "{text}");
+        let json = line(true, change);
+        assert_eq!(json.lines().count(), 1, "{json}");
+        assert!(json.contains(r#"eve\" status=204\n"#), "{json}");
+    }
+}

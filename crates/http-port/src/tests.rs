@@ -1,0 +1,357 @@
+//! Strangers at a real port.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse;
+use axum::routing::{get, post};
+use hyper_util::rt::TokioIo;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use tls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tls::rustls::{ClientConfig, RootCertStore};
+use tls::tokio_rustls::TlsConnector;
+use tls::{Clients, Identity, ServerSettings, Speaking};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::*;
+
+/// A port that serves, and whoever can end it.
+struct Stage {
+    address: SocketAddr,
+    held: Held,
+    stop: oneshot::Sender<()>,
+    serving: JoinHandle<()>,
+}
+
+/// Requests for `/held`: a permit for each that has come, and one for each that is to be answered.
+#[derive(Clone)]
+struct Held {
+    come: Arc<Semaphore>,
+    go: Arc<Semaphore>,
+}
+
+async fn hold(State(held): State<Held>) {
+    held.come.add_permits(1);
+    held.go.acquire().await.unwrap().forget();
+}
+
+const SMALL: Limits = Limits {
+    connections: Some(3),
+    connections_by_address: None,
+    header_bytes: 1000,
+    body_bytes: 100_000,
+    requests_per_second: None,
+};
+
+impl Stage {
+    async fn open(limits: Limits, tls: Option<ServerTls>) -> Stage {
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        let held = Held { come: Arc::new(Semaphore::new(0)), go: Arc::new(Semaphore::new(0)) };
+        let router = Router::new()
+            .route("/", get(async || "fine"))
+            .route("/length", post(async |body: Bytes| body.len().to_string()))
+            .route("/large", get(async || "x".repeat(64 << 20)))
+            .route("/who", get(async |request: Request| who(&request)))
+            .route("/held", post(hold))
+            .route("/echo", get(echo))
+            .with_state(held.clone());
+        let (stop, stopped) = oneshot::channel();
+        let serving = tokio::spawn(serve(vec![Listener { socket, tls }], limits, router, async {
+            let _ = stopped.await;
+        }));
+        Stage { address, held, stop, serving }
+    }
+
+    async fn connect(&self) -> TcpStream {
+        TcpStream::connect(self.address).await.unwrap()
+    }
+
+    /// Status line and body of the answer to what is sent, as the last thing on its connection.
+    async fn ask(&self, request: &str) -> String {
+        let mut stream = self.connect().await;
+        stream.write_all(request.as_bytes()).await.unwrap();
+        rest(&mut stream).await
+    }
+}
+
+/// Leaves HTTP, and says again what is said.
+async fn echo(request: Request) -> Response {
+    tokio::spawn(async move {
+        let (mut read, mut write) = tokio::io::split(TokioIo::new(hyper::upgrade::on(request).await.unwrap()));
+        tokio::io::copy(&mut read, &mut write).await.unwrap();
+    });
+    let headers = [(header::UPGRADE, "echo"), (header::CONNECTION, "upgrade")];
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+}
+
+fn who(request: &Request) -> String {
+    let remote: &Remote = request.extensions().get().unwrap();
+    format!("{} {} {:?}", remote.address.ip(), remote.is_encrypted, remote.certificate)
+}
+
+/// Status line and body, read to the end.
+async fn rest(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
+    let mut answer = Vec::new();
+    // A connection that is cut off has said what it had to say.
+    let _ = stream.read_to_end(&mut answer).await;
+    let answer = String::from_utf8(answer).unwrap();
+    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
+    format!("{} {body}", head.lines().next().unwrap_or("closed")).trim().to_owned()
+}
+
+fn run(test: impl Future<Output = ()>) {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
+}
+
+/// The same with a clock that jumps whenever everybody waits.
+fn run_fast(test: impl Future<Output = ()>) {
+    tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap().block_on(test);
+}
+
+const GET: &str = "GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+const HELD: &str = "POST /held HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+
+#[test]
+fn what_is_too_large_or_malformed_is_refused_by_status() {
+    run(async {
+        let stage = Stage::open(SMALL, None).await;
+        let post = |headers: &str, body: &str| {
+            format!("POST /length HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{headers}\r\n\r\n{body}")
+        };
+        let page = |status: &str| format!("HTTP/1.1 {status} <html><body><h2>HTTP ERROR {status}</h2></body></html>");
+        let advice = "</h2><p>Send a smaller body, or raise httpMaxRequestSize of the broker or proxy.</p>";
+        let too_large = page("413 Payload Too Large").replace("</h2>", advice);
+        let chunk = format!("ea60\r\n{}\r\n", "y".repeat(60_000));
+        for (request, expected) in [
+            (GET.to_owned(), "HTTP/1.1 200 OK fine".to_owned()),
+            (post("content-length: 3", "abc"), "HTTP/1.1 200 OK 3".to_owned()),
+            (post("content-length: 100000", &"y".repeat(100_000)), "HTTP/1.1 200 OK 100000".to_owned()),
+            (post("transfer-encoding: chunked", &format!("{chunk}0\r\n\r\n")), "HTTP/1.1 200 OK 60000".to_owned()),
+            (post("content-length: 100001", &"y".repeat(100_001)), too_large.clone()),
+            (post("content-length: 99999999999", ""), too_large.clone()),
+            (post("transfer-encoding: chunked", &format!("{chunk}{chunk}0\r\n\r\n")), too_large.clone()),
+            (post("transfer-encoding: chunked", "nonsense\r\n"), page("400 Bad Request")),
+            (post(&format!("a: {}", "y".repeat(1000)), ""), "HTTP/1.1 431 Request Header Fields Too Large".to_owned()),
+            (format!("GET /{}", "y".repeat(1_000_000)), "HTTP/1.1 431 Request Header Fields Too Large".to_owned()),
+            ("\x16\x03\x01 nonsense\r\n\r\n".to_owned(), "HTTP/1.1 400 Bad Request".to_owned()),
+        ] {
+            let start: String = request.chars().take(100).collect();
+            assert_eq!(stage.ask(&request).await, expected, "{start}");
+        }
+    });
+}
+
+#[test]
+fn what_does_not_come_in_time_is_given_up() {
+    run_fast(async {
+        let stage = Stage::open(SMALL, None).await;
+        let begun = "POST /length HTTP/1.1\r\nhost: x\r\ncontent-length: 1000\r\n\r\nabc";
+        let slow_body = stage.ask(begun).await;
+        assert!(slow_body.starts_with("HTTP/1.1 408 Request Timeout"), "{slow_body}");
+        for silent in ["", "GET / HT", "GET / HTTP/1.1\r\nhost: x\r\nx: y\r\n"] {
+            assert_eq!(stage.ask(silent).await, "closed", "{silent}");
+        }
+        // One that comes in drops.
+        let mut stream = stage.connect().await;
+        stream.write_all(begun.as_bytes()).await.unwrap();
+        let mut answer = [0; 12];
+        loop {
+            let read = tokio::time::timeout(Duration::from_secs(5), stream.read_exact(&mut answer)).await;
+            match read {
+                Ok(read) => break assert_eq!((read.unwrap(), &answer), (12, b"HTTP/1.1 408")),
+                Err(_) => stream.write_all(b"d").await.unwrap(),
+            }
+        }
+    });
+}
+
+#[test]
+fn a_change_comes_to_its_end_although_its_client_hangs_up() {
+    run(async {
+        let stage = Stage::open(SMALL, None).await;
+        let mut stream = stage.connect().await;
+        stream.write_all(b"POST /held HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        stage.held.come.acquire().await.unwrap().forget();
+        stream.shutdown().await.unwrap();
+        rest(&mut stream).await;
+        assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
+        stage.held.go.add_permits(1);
+        assert_eq!(stage.held.go.available_permits(), 0, "it still waits, and takes the permit");
+    });
+}
+
+#[test]
+fn an_answer_that_nobody_takes_is_given_up() {
+    run_fast(async {
+        let stage = Stage::open(Limits { connections: Some(1), ..SMALL }, None).await;
+        let mut stream = stage.connect().await;
+        stream.write_all(b"GET /large HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        stream.readable().await.unwrap();
+        // It is being answered, so nobody takes its seat before that is given up.
+        assert_eq!(stage.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
+    });
+}
+
+#[test]
+fn whoever_holds_connections_open_keeps_nobody_out() {
+    run(async {
+        let stage = Stage::open(SMALL, None).await;
+        let mut slow = Vec::new();
+        for _ in 0..600 {
+            let mut stream = stage.connect().await;
+            stream.write_all(b"GET / HTTP/1.1\r\nx: ").await.unwrap();
+            slow.push(stream);
+        }
+        assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
+        // The newest are still there, the others have gone.
+        assert_eq!(rest(&mut slow[0]).await, "closed");
+        assert_eq!(rest(&mut slow[596]).await, "closed");
+        slow[599].write_all(b"y\r\nconnection: close\r\n\r\n").await.unwrap();
+        assert_eq!(rest(&mut slow[599]).await, "HTTP/1.1 200 OK fine");
+    });
+}
+
+#[test]
+fn nobody_who_is_being_answered_has_to_go() {
+    run(async {
+        let stage = Stage::open(SMALL, None).await;
+        let mut held = Vec::new();
+        for _ in 0..3 {
+            let mut stream = stage.connect().await;
+            stream.write_all(HELD.as_bytes()).await.unwrap();
+            held.push(stream);
+        }
+        let _all = stage.held.come.acquire_many(3).await.unwrap();
+        assert_eq!(stage.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
+        stage.held.go.add_permits(3);
+        for stream in &mut held {
+            assert_eq!(rest(stream).await, "HTTP/1.1 200 OK");
+        }
+        assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
+    });
+}
+
+#[test]
+fn requests_under_way_are_answered_before_the_end() {
+    run(async {
+        let stage = Stage::open(SMALL, None).await;
+        let mut idle = stage.connect().await;
+        idle.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        idle.readable().await.unwrap();
+        let mut held = stage.connect().await;
+        held.write_all(b"POST /held HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\nexpect: 100-continue\r\n\r\n")
+            .await
+            .unwrap();
+        // Asked for, so the request has been read.
+        held.readable().await.unwrap();
+        held.write_all(b"x").await.unwrap();
+        stage.stop.send(()).unwrap();
+        assert_eq!(rest(&mut idle).await, "HTTP/1.1 200 OK fine", "it has nothing more to wait for");
+        assert!(!stage.serving.is_finished());
+        stage.held.go.add_permits(1);
+        assert!(rest(&mut held).await.contains("HTTP/1.1 200 OK"));
+        stage.serving.await.unwrap();
+        assert!(TcpStream::connect(stage.address).await.is_err());
+    });
+}
+
+#[test]
+fn a_connection_that_leaves_http_keeps_its_seat() {
+    run(async {
+        let stage = Stage::open(Limits { connections: Some(1), ..SMALL }, None).await;
+        let mut stream = stage.connect().await;
+        let request = "GET /echo HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n";
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        for word in [b"one", b"two"] {
+            assert_eq!(stage.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
+            stream.write_all(word).await.unwrap();
+            let mut back = [0; 3];
+            stream.read_exact(&mut back).await.unwrap();
+            assert_eq!(&back, word);
+        }
+        drop(stream);
+        // Its seat is free as soon as the server has seen that.
+        while stage.ask(GET).await != "HTTP/1.1 200 OK fine" {}
+    });
+}
+
+/// An authority, and what belongs to one who has a certificate of it.
+struct Authority(CertifiedIssuer<'static, KeyPair>);
+
+impl Authority {
+    fn new() -> Self {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+    }
+
+    fn certify(&self) -> (rcgen::Certificate, KeyPair) {
+        let key = KeyPair::generate().unwrap();
+        (CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &self.0).unwrap(), key)
+    }
+
+    fn issue(&self) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+        let (certificate, key) = self.certify();
+        (vec![certificate.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()))
+    }
+
+    fn roots(&self) -> RootCertStore {
+        let mut roots = RootCertStore::empty();
+        roots.add(self.0.der().clone()).unwrap();
+        roots
+    }
+}
+
+#[test]
+fn over_tls_the_client_is_known_and_clear_text_is_refused() {
+    run(async {
+        let authority = Authority::new();
+        let folder = tempfile::tempdir().unwrap();
+        let file = |name: &str, pem: &str| {
+            std::fs::write(folder.path().join(name), pem).unwrap();
+            folder.path().join(name)
+        };
+        let (certificate, key) = authority.certify();
+        let tls = ServerTls::new(ServerSettings {
+            identity: Identity {
+                certificates: file("server.pem", &certificate.pem()),
+                key: file("key.pem", &key.serialize_pem()),
+            },
+            trusted: Some(file("authority.pem", &authority.0.pem())),
+            clients: Clients::Wanted,
+            speaking: Speaking::parse("", "").unwrap(),
+            refresh: None,
+            protocols: Vec::new(),
+        });
+        let stage = Stage::open(SMALL, Some(tls.unwrap())).await;
+
+        let clear = stage.ask(GET).await;
+        assert!(!clear.contains("fine") && !clear.contains("HTTP"), "{clear}");
+
+        let who = async |config: ClientConfig| {
+            let name = ServerName::try_from("localhost").unwrap();
+            let stream = TlsConnector::from(Arc::new(config)).connect(name, stage.connect().await).await;
+            let mut stream = stream.unwrap();
+            stream.write_all(b"GET /who HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
+            rest(&mut stream).await
+        };
+        let builder = || ClientConfig::builder().with_root_certificates(authority.roots());
+        assert_eq!(who(builder().with_no_client_auth()).await, "HTTP/1.1 200 OK 127.0.0.1 true None");
+        let (chain, key) = authority.issue();
+        let expected = format!("HTTP/1.1 200 OK 127.0.0.1 true {:?}", Some(chain[0].as_ref()));
+        assert_eq!(who(builder().with_client_auth_cert(chain, key).unwrap()).await, expected);
+    });
+}

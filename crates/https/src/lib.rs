@@ -1,0 +1,235 @@
+//! One HTTP request, in clear or over TLS, that ends in time and whose answer has a largest size.
+//!
+//! Lives here: [`send`], which opens a connection, asks once and closes it. Redirects are answers like others, proxies of the
+//! environment are not looked at: what is sent goes to the address that the caller names and to nobody else. Must never know:
+//! what is asked for, and who may ask.
+//!
+//! Tests: beside it, against servers on loopback.
+
+use std::fmt;
+use std::future::Future;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::HOST;
+use hyper::{Response, Uri};
+use hyper_util::rt::TokioIo;
+use thiserror::Error;
+use tls::ClientTls;
+use tls::rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+pub use hyper::{HeaderMap, Method, StatusCode, header};
+
+/// What is asked. Its text never shows headers and body: they hold credentials.
+#[derive(Clone)]
+pub struct Request<'a> {
+    pub method: Method,
+    /// `http://HOST[:PORT][/PATH][?QUERY]`, or `https://…`
+    pub url: &'a str,
+    pub headers: HeaderMap,
+    pub body: Bytes,
+}
+
+/// How long the whole may take, the connection included, and how large the answer's body may be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    pub time: Duration,
+    pub answer_bytes: usize,
+}
+
+/// What came back, whole.
+#[derive(Debug, Clone)]
+pub struct Answer {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    pub body: Bytes,
+}
+
+/// Why there is no answer. `server`: scheme, host and port, nothing of the path.
+#[derive(Debug, Error)]
+pub enum RequestError {
+    /// The address is not repeated: it may hold a password.
+    #[error("cannot parse the address of a request: expected http://HOST[:PORT]/PATH or https://…, without a password")]
+    Address,
+    #[error("{server} wants TLS, for which there are no settings")]
+    NoTls { server: String },
+    #[error("cannot connect to {server}")]
+    Connect { server: String, source: std::io::Error },
+    /// The server is not believed, or does not believe us.
+    #[error("cannot speak TLS with {server}")]
+    Handshake { server: String, source: std::io::Error },
+    #[error("{server} did not answer within {after:?}")]
+    Timeout { server: String, after: Duration },
+    #[error("{server} answers with more than {limit_bytes} bytes")]
+    TooLarge { server: String, limit_bytes: usize },
+    /// Whether the request took effect is unknown.
+    #[error("{server} does not answer in HTTP")]
+    Http { server: String, source: Box<dyn std::error::Error + Send + Sync> },
+}
+
+impl<'a> Request<'a> {
+    /// Asks for what is there.
+    pub fn get(url: &'a str) -> Self {
+        Request { method: Method::GET, url, headers: HeaderMap::new(), body: Bytes::new() }
+    }
+}
+
+impl fmt::Debug for Request<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Request").field("method", &self.method).finish_non_exhaustive()
+    }
+}
+
+/// Asks once. Dropped half-way it closes the connection; whether the request took effect is then unknown.
+///
+/// `tls` is for `https://` addresses and says which servers are believed; without it they are refused.
+///
+/// # Errors
+/// [`RequestError`]; a status that says no is an answer, not an error.
+pub async fn send(request: Request<'_>, limits: Limits, tls: Option<&ClientTls>) -> Result<Answer, RequestError> {
+    let place = Place::parse(request.url).ok_or(RequestError::Address)?;
+    let server = place.server.clone();
+    let late = |_| RequestError::Timeout { server, after: limits.time };
+    timeout(limits.time, connect_and_ask(request, &place, limits, tls)).await.map_err(late)?
+}
+
+async fn connect_and_ask(
+    request: Request<'_>,
+    place: &Place,
+    limits: Limits,
+    tls: Option<&ClientTls>,
+) -> Result<Answer, RequestError> {
+    let server = || place.server.clone();
+    let connector = match (&place.tls_name, tls) {
+        (None, _) => None,
+        (Some(name), Some(tls)) => Some((name.clone(), tls.connector())),
+        (Some(_), None) => return Err(RequestError::NoTls { server: server() }),
+    };
+    let socket = TcpStream::connect((&*place.host, place.port)).await;
+    let socket = socket.map_err(|source| RequestError::Connect { server: server(), source })?;
+    let Some((name, connector)) = connector else { return ask(socket, request, place, limits).await };
+    let secured = connector.connect(name, socket).await;
+    let secured = secured.map_err(|source| RequestError::Handshake { server: server(), source })?;
+    ask(secured, request, place, limits).await
+}
+
+/// The largest head of an answer.
+const MAX_HEAD_BYTES: usize = 64 << 10;
+
+async fn ask(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<'_>,
+    place: &Place,
+    limits: Limits,
+) -> Result<Answer, RequestError> {
+    let server = || place.server.clone();
+    let failed = |source: hyper::Error| RequestError::Http { server: server(), source: source.into() };
+    let mut settings = http1::Builder::new();
+    settings.max_buf_size(MAX_HEAD_BYTES);
+    let (mut sender, connection) = settings.handshake(TokioIo::new(stream)).await.map_err(failed)?;
+    let mut sent = hyper::Request::new(Full::new(request.body));
+    *sent.method_mut() = request.method;
+    *sent.uri_mut() = place.path.clone();
+    *sent.headers_mut() = request.headers;
+    sent.headers_mut().insert(HOST, place.authority.clone());
+    let exchange = async {
+        let answer: Response<Incoming> = sender.send_request(sent).await.map_err(failed)?;
+        let (head, body) = answer.into_parts();
+        let body = Limited::new(body, limits.answer_bytes).collect().await.map_err(|source| {
+            if source.is::<LengthLimitError>() {
+                return RequestError::TooLarge { server: server(), limit_bytes: limits.answer_bytes };
+            }
+            RequestError::Http { server: server(), source }
+        })?;
+        Ok(Answer { status: head.status, headers: head.headers, body: body.to_bytes() })
+    };
+    beside(connection, exchange).await
+}
+
+/// The outcome of `work`, which needs `connection` to be driven. What goes wrong with the connection is told to `work`.
+async fn beside<T>(connection: impl Future, work: impl Future<Output = T>) -> T {
+    tokio::pin!(connection, work);
+    // The connection may end first, when everything has come but not been read; it loses nothing by that.
+    tokio::select! {
+        done = &mut work => return done,
+        _ = &mut connection => {}
+    }
+    work.await
+}
+
+/// A part of a path or of a form, with everything escaped that means something there.
+pub fn escaped(part: &str) -> String {
+    let escape = |byte: u8| match byte {
+        byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => char::from(byte).to_string(),
+        byte => format!("%{byte:02X}"),
+    };
+    part.bytes().map(escape).collect()
+}
+
+/// The bytes that were escaped, in their place; what is no escape stays.
+pub fn unescaped(text: &str) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let [first, tail @ ..] = rest {
+        let code = tail.get(..2).filter(|code| *first == b'%' && code.iter().all(u8::is_ascii_hexdigit));
+        let code = code.and_then(|code| std::str::from_utf8(code).ok());
+        let byte = code.and_then(|code| u8::from_str_radix(code, 16).ok());
+        bytes.push(byte.unwrap_or(*first));
+        rest = if byte.is_some() { &tail[2..] } else { tail };
+    }
+    bytes
+}
+
+/// Where a request goes.
+#[derive(Debug, PartialEq, Eq)]
+struct Place {
+    /// For errors: `http://HOST:PORT`.
+    server: String,
+    /// For the resolver: without the brackets of IPv6.
+    host: String,
+    port: u16,
+    /// Whom the server must prove to be. `None`: in clear.
+    tls_name: Option<ServerName<'static>>,
+    authority: header::HeaderValue,
+    path: Uri,
+}
+
+impl Place {
+    fn parse(url: &str) -> Option<Place> {
+        let uri: Uri = url.parse().ok()?;
+        let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
+        let scheme = uri.scheme_str()?;
+        let default_port = match scheme {
+            "http" => 80,
+            "https" => 443,
+            _ => return None,
+        };
+        // Without a number behind a colon there is no port, and no default is meant either.
+        let port = match authority.as_str().strip_prefix(authority.host())? {
+            "" => default_port,
+            _ => authority.port_u16()?,
+        };
+        let host = authority.host().trim_start_matches('[').trim_end_matches(']');
+        let tls_name = match scheme {
+            "https" => Some(ServerName::try_from(host.to_owned()).ok()?),
+            _ => None,
+        };
+        Some(Place {
+            server: format!("{scheme}://{authority}"),
+            host: (!host.is_empty()).then(|| host.to_owned())?,
+            port,
+            tls_name,
+            authority: authority.as_str().parse().ok()?,
+            path: uri.path_and_query().map_or("/", |path| path.as_str()).parse().ok()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

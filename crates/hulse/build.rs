@@ -1,0 +1,35 @@
+//! Asks the linker for a program of which an idle server maps less. It works the same without.
+
+use std::env::var;
+use std::process::Command;
+
+fn main() -> std::io::Result<()> {
+    println!("cargo::rerun-if-changed=build.rs");
+    let is = |name, value| var(name).is_ok_and(|found| found == value);
+    // Other linkers than the toolchain's own may know neither request.
+    let has_other_linker =
+        var("RUSTC_LINKER").is_ok() || var("CARGO_ENCODED_RUSTFLAGS").is_ok_and(|flags| flags.contains("link"));
+    if !is("PROFILE", "release")
+        || !is("TARGET", "x86_64-unknown-linux-gnu")
+        || var("HOST") != var("TARGET")
+        || has_other_linker
+    {
+        return Ok(());
+    }
+    if glibc() >= Some((2, 36)) {
+        println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
+    }
+    // The functions that a server runs lie together; `cargo xtask order` lists them.
+    let rule = |name| format!("*(.text._ZN{name}17h* .text.unlikely._ZN{name}17h*)\n");
+    let rules: String = include_str!("order.txt").lines().map(rule).collect();
+    let script = format!("{}/order.ld", var("OUT_DIR").expect("cargo sets it"));
+    std::fs::write(&script, format!("SECTIONS {{ .text.used : {{\n{rules}}} }} INSERT BEFORE .text;\n"))?;
+    println!("cargo::rustc-link-arg-bins=-T{script}");
+    Ok(())
+}
+
+fn glibc() -> Option<(u32, u32)> {
+    let said = String::from_utf8(Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?.stdout).ok()?;
+    let (major, minor) = said.trim().strip_prefix("glibc ")?.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
+}

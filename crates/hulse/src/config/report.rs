@@ -1,0 +1,228 @@
+//! What operators are told about keys: the values in force, what is amiss with them, what a key means.
+
+use clap::ValueEnum as _;
+
+use super::table::text_of;
+use super::{
+    Absent, CHANGING, Of, Value, Values, WithoutEffect, bookie_absent, broker_absent, original, protection, secrets,
+};
+
+impl Values {
+    /// Lines of a properties file: the keys that take effect, under a comment that names their source. Secrets are hidden.
+    pub(crate) fn in_force(&self, with_defaults: bool) -> Vec<String> {
+        let mut found = Vec::new();
+        for [key, default, ..] in self.of.rows() {
+            let source = match self.by_key.get(key) {
+                Some(value) => Some(value.source.to_string()),
+                None if with_defaults => None,
+                None => continue,
+            };
+            let text = if self.closes_port(key) { "" } else { text_of(self, key, default) };
+            found.push((source, key, escaped(secrets::shown(key, text))));
+        }
+        found.sort_unstable();
+        let mut lines = Vec::new();
+        for group in found.chunk_by(|one, next| one.0 == next.0) {
+            lines.push(format!("# {}", group[0].0.as_deref().unwrap_or("default")));
+            lines.extend(group.iter().map(|(_, key, text)| format!("{key}={text}")));
+        }
+        lines
+    }
+
+    /// An empty port in clear text is no port, if there is one for TLS.
+    pub(super) fn closes_port(&self, key: &str) -> bool {
+        self.text(key) == Some("") && self.text(&format!("{key}Tls")).is_some_and(|port| !port.is_empty())
+    }
+
+    /// A line for each value that was probably not meant as it is read. It stays so, because the original reads it so, too.
+    pub(crate) fn doubts(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| self.of.acts_on(key)) {
+            if text.split_whitespace().any(|word| word.starts_with('#')) {
+                lines.push(format!(
+                    "{key} ({source}) has `#` and what follows in its value: a comment needs a line of its own"
+                ));
+            } else if ['"', '\''].iter().any(|quote| text.starts_with(*quote) && text.ends_with(*quote)) {
+                lines.push(format!("{key} ({source}) has the quotes in its value: leave them out"));
+            }
+        }
+        lines
+    }
+
+    /// A line for each key that the process would warn of. Values are not told: that of a mistyped key may be a secret.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        if self.of == Of::Bookie {
+            let line = |(key, _, absent)| match absent {
+                Absent::Needless(_) => None,
+                Absent::NotThere(why) => Some(format!("{key} has no effect: {why}")),
+                Absent::Unknown(meant) => Some(no_such_key(key, meant)),
+            };
+            return self.absent_of_bookie().into_iter().filter_map(line).chain(self.doubts()).collect();
+        }
+        let WithoutEffect { known, unknown } = self.without_effect();
+        let known = known.into_iter().map(|key| format!("{key} has no effect: {}", why_absent(key)));
+        unknown.into_iter().map(|(key, meant)| no_such_key(key, meant)).chain(known).chain(self.doubts()).collect()
+    }
+}
+
+/// What a key means to each process. The error: there is no such key.
+pub(crate) fn explain(key: &str) -> Result<String, String> {
+    let mut meanings: Vec<(Vec<&str>, String)> = Vec::new();
+    for of in Of::value_variants() {
+        let Some([_, default, unit, meaning]) = of.rows().into_iter().find(|row| row[0] == key) else { continue };
+        let mut text = format!("{meaning}\n    default: {}", if default.is_empty() { "empty" } else { default });
+        if !unit.is_empty() {
+            text += &format!("\n    unit: {unit}");
+        }
+        if matches!(of, Of::Standalone | Of::Broker) && CHANGING.contains(&key) {
+            text += "\n    may change while it runs: hulse admin brokers update-dynamic-config";
+        }
+        match meanings.iter_mut().find(|(_, known)| *known == text) {
+            Some((processes, _)) => processes.push(of.name()),
+            None => meanings.push((vec![of.name()], text)),
+        }
+    }
+    if !meanings.is_empty() {
+        let part = |(processes, text): &(Vec<&str>, String)| format!("\n  {}: {text}", processes.join(", "));
+        return Ok(format!("{key}{}", meanings.iter().map(part).collect::<String>()));
+    }
+    if !original::has(key) {
+        return Err(no_such_key(key, original::nearest(key)));
+    }
+    Ok(match protection::refusal(key, "anything", |_| false) {
+        Some(refusal) => format!("{key}\n  no process starts with it: {}", refusal.why),
+        None => format!("{key}\n  has no effect: {}", why_absent(key)),
+    })
+}
+
+fn why_absent(key: &str) -> String {
+    let others: Vec<&str> = Of::value_variants().iter().filter(|of| of.acts_on(key)).map(|of| of.name()).collect();
+    if !others.is_empty() {
+        return format!("it is a key of `hulse {}`", others.join("`, `hulse "));
+    }
+    let of_bookies = match bookie_absent::of(key, "") {
+        Absent::Needless(bookie_absent::OF_OTHERS) | Absent::Unknown(_) => None,
+        Absent::Needless(why) | Absent::NotThere(why) => Some(why),
+    };
+    of_bookies.or(broker_absent::why(key)).unwrap_or("this version has no such setting").to_owned()
+}
+
+fn no_such_key(key: &str, meant: Option<&str>) -> String {
+    match meant {
+        Some(meant) => format!("there is no key {key}; is {meant} meant?"),
+        None => format!("there is no key {key}"),
+    }
+}
+
+/// So that a properties file with this value is read as it.
+fn escaped(text: &str) -> String {
+    text.replace('\\', "\\\\").replace('\n', "\\n").replace('\r', "\\r")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn values(of: Of, sets: &[&str]) -> Values {
+        let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
+        let variables = [("PULSAR_PREFIX_advertisedAddress".to_owned(), "here".to_owned())];
+        Values::collect(of, None, variables.into_iter(), &sets).unwrap()
+    }
+
+    #[test]
+    fn values_stand_under_their_sources() {
+        let sets = [
+            "tokenSecretKey=geheim",
+            "authenticationEnabled=true",
+            "clusterName=a\\b",
+            "webServicePort=",
+            "nonsense=geheim",
+        ];
+        let tls = ["brokerServicePort=", "brokerServicePortTls=1"];
+        let expected = [
+            "# --set",
+            "authenticationEnabled=true",
+            "brokerServicePort=",
+            "brokerServicePortTls=1",
+            "clusterName=a\\\\b",
+            "tokenSecretKey=****",
+            "webServicePort=8080",
+            "# environment variable PULSAR_PREFIX_advertisedAddress",
+            "advertisedAddress=here",
+        ];
+        assert_eq!(values(Of::Standalone, &[&sets[..], &tls].concat()).in_force(false), expected);
+    }
+
+    #[test]
+    fn comments_and_quotes_in_values_are_pointed_out() {
+        for (value, count) in [("a  # ours", 1), ("# none", 1), ("\"a\"", 1), ("'a'", 1), ("a#b", 0), ("a'", 0)] {
+            for (of, key) in [(Of::Broker, "clusterName"), (Of::Bookie, "journalDirectories")] {
+                assert_eq!(values(of, &[&format!("{key}={value}")]).warnings().len(), count, "{key}={value}");
+            }
+        }
+    }
+
+    #[test]
+    fn what_keys_mean() {
+        for (key, expected) in [
+            ("allowAutoTopicCreation", Ok("standalone, broker: ")),
+            ("allowAutoTopicCreation", Ok("may change while it runs")),
+            ("bookiePort", Ok("default: 3181")),
+            ("loadBalancerSheddingEnabled", Ok("has no effect: there is no load balancing")),
+            ("dbStorage_rocksDB_numLevels", Ok("there is no RocksDB")),
+            ("tlsEnabledWithKeyStore", Ok("no process starts with it: key stores")),
+            ("bookiePrt", Err("there is no key bookiePrt; is bookiePort meant?")),
+        ] {
+            match (explain(key), expected) {
+                (Ok(text), Ok(part)) | (Err(text), Err(part)) => assert!(text.contains(part), "{text}"),
+                (found, _) => panic!("{key}: {found:?}"),
+            }
+        }
+        let warnings = values(Of::Broker, &["bookiePort=1"]).warnings();
+        assert_eq!(warnings, ["bookiePort has no effect: it is a key of `hulse bookie`"]);
+    }
+
+    #[test]
+    fn each_process_lists_the_keys_that_it_acts_on() {
+        let all: Vec<&str> = Of::value_variants().iter().flat_map(|of| of.rows()).map(|row| row[0]).collect();
+        let file = original::file(0);
+        for of in Of::value_variants() {
+            let rows = of.rows();
+            for key in file.lines().filter_map(|line| line.split('=').next()).chain(all.iter().copied()) {
+                let listed = rows.iter().filter(|row| row[0] == key).count();
+                assert_eq!(listed, usize::from(of.acts_on(key)), "{key} of {}", of.name());
+            }
+        }
+    }
+
+    #[test]
+    fn the_page_of_keys_is_current() {
+        let [standalone, broker] = [Of::Standalone, Of::Broker].map(Of::rows);
+        let (both, alone): (Vec<_>, Vec<_>) = standalone.into_iter().partition(|row| broker.contains(row));
+        let clustered = broker.into_iter().filter(|row| !both.contains(row)).collect();
+        let mut page = "# Configuration keys\n\nEvery key that takes effect, generated from the tables in the code. \
+            [Configuration](configuration.md) says where values come from.\nKeys marked with ↻ may change while a broker runs \
+            (`hulse admin brokers update-dynamic-config`).\n"
+            .to_owned();
+        for (title, rows, changing) in [
+            ("`hulse standalone` and `hulse broker`", both, CHANGING),
+            ("`hulse standalone` only", alone, &[]),
+            ("`hulse broker` only", clustered, &[]),
+            ("`hulse bookie` and `hulse autorecovery`", Of::Bookie.rows(), &[]),
+            ("`hulse proxy`", Of::Proxy.rows(), &[]),
+        ] {
+            page += &format!("\n## {title}\n\n| key | default | unit | meaning |\n|--|--|--|--|\n");
+            for [key, default, unit, meaning] in rows {
+                let mark = if changing.contains(&key) { " ↻" } else { "" };
+                let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
+                page += &format!("| `{key}`{mark} | {default} | {unit} | {} |\n", meaning.replace('|', "\\|"));
+            }
+        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/keys.md");
+        if std::env::var_os("WRITE_DOCS").is_some() {
+            std::fs::write(path, &page).unwrap();
+        }
+        let is_current = std::fs::read_to_string(path).unwrap() == page;
+        assert!(is_current, "docs/keys.md is not current: run this test with WRITE_DOCS=1");
+    }
+}

@@ -1,0 +1,173 @@
+//! How a broker reaches bookies and other brokers: with TLS or without, and as whom.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use client::{ClientOptions, Credentials};
+use thiserror::Error;
+use tls::{ClientSettings, ClientTls, Identity, Speaking, TlsError};
+
+use crate::config::{Between, BookieTls, limit};
+
+/// Keys that are wrong together, or files.
+#[derive(Debug, Error)]
+pub(crate) enum DiallingError {
+    #[error("{key} is set, but {switch} does not say whether TLS is used: set it to true or to false")]
+    Unsaid { key: &'static str, switch: &'static str },
+    #[error(
+        "{key}={given} is not possible: expected PEM. `openssl pkcs12 -in STORE.p12 -nodes -out FILE.pem` makes it of a key store, and \
+         `keytool -importkeystore -srckeystore STORE.jks -destkeystore STORE.p12 -deststoretype PKCS12` that of an older one"
+    )]
+    NotPem { key: &'static str, given: String },
+    #[error(
+        "bookies are to be reached with TLS: name the authorities of their certificates with bookkeeperTLSTrustCertsFilePath (PEM)"
+    )]
+    NobodyTrusted,
+    #[error("{set} is set, but not {missing}: a certificate is shown with its key")]
+    Half { set: &'static str, missing: &'static str },
+    #[error("cannot use TLS to reach {whom}")]
+    Tls { whom: &'static str, source: TlsError },
+    #[error("brokerClientAuthenticationPlugin shows a certificate, which needs TLS: set {switch}=true")]
+    Certificate { switch: &'static str },
+}
+
+/// A key with its value.
+type Given<'a> = (&'static str, &'a str);
+
+/// `None`: bookies are reached in clear text.
+pub(crate) fn to_bookies(keys: &BookieTls) -> Result<Option<ClientTls>, DiallingError> {
+    let either = |key: &'static str, one, other| (key, if str::is_empty(one) { other } else { one });
+    let trusted = either("bookkeeperTLSTrustCertsFilePath", &keys.trusted, &keys.factory_trusted);
+    let certificates = either("bookkeeperTLSCertificateFilePath", &keys.certificates, &keys.factory_certificates);
+    let key = either("bookkeeperTLSKeyFilePath", &keys.key, &keys.factory_key);
+    if keys.factory_class.is_empty()
+        && !is_on(("bookkeeperTLSClientAuthentication", keys.is_on.0), &[trusted, certificates, key])?
+    {
+        return Ok(None);
+    }
+    for (key, given) in [
+        ("bookkeeperTLSKeyFileType", &keys.key_type),
+        ("bookkeeperTLSTrustCertTypes", &keys.trusted_type),
+        ("bookkeeper_clientKeyStoreType", &keys.factory_key_type),
+    ] {
+        if given != "PEM" {
+            return Err(DiallingError::NotPem { key, given: given.clone() });
+        }
+    }
+    let settings = ClientSettings {
+        trusted: Some(file(trusted).ok_or(DiallingError::NobodyTrusted)?),
+        identity: identity(certificates, key)?,
+        refresh: limit(keys.refresh_seconds).map(|seconds| Duration::from_secs(u64::from(seconds))),
+        ..ClientSettings::default()
+    };
+    Ok(Some(ClientTls::new(settings).map_err(|source| DiallingError::Tls { whom: "bookies", source })?))
+}
+
+/// Other brokers, over HTTP and the binary protocol. `credentials`: what this one shows them.
+pub(crate) fn to_brokers(keys: &Between, credentials: Credentials) -> Result<ClientOptions, DiallingError> {
+    to_brokers_by(("brokerClientTlsEnabled", keys.is_on.0), keys, credentials)
+}
+
+/// The same where another key says whether TLS is used.
+pub(crate) fn to_brokers_by(
+    switch: (&'static str, Option<bool>),
+    keys: &Between,
+    credentials: Credentials,
+) -> Result<ClientOptions, DiallingError> {
+    let trusted = ("brokerClientTrustCertsFilePath", keys.trusted.as_str());
+    let certificates = ("brokerClientCertificateFilePath", keys.certificates.as_str());
+    let key = ("brokerClientKeyFilePath", keys.key.as_str());
+    if !is_on(switch, &[trusted, certificates, key])? {
+        return match credentials.certificate() {
+            Some(_) => Err(DiallingError::Certificate { switch: switch.0 }),
+            None => Ok(ClientOptions { credentials, ..ClientOptions::default() }),
+        };
+    }
+    let failed = |source| DiallingError::Tls { whom: "other brokers", source };
+    let settings = ClientSettings {
+        trusted: file(trusted),
+        identity: credentials.certificate().cloned().or(identity(certificates, key)?),
+        checks_host: keys.checks_host.0.unwrap_or(true),
+        speaking: Speaking::parse(&keys.protocols, &keys.ciphers).map_err(failed)?,
+        ..ClientSettings::default()
+    };
+    Ok(ClientOptions { tls: Some(ClientTls::new(settings).map_err(failed)?), credentials, ..ClientOptions::default() })
+}
+
+/// Details without their switch are a question: the original would go on in clear text.
+fn is_on((switch, is_on): (&'static str, Option<bool>), details: &[Given<'_>]) -> Result<bool, DiallingError> {
+    match details.iter().find(|(_, value)| is_on.is_none() && !value.is_empty()) {
+        Some((key, _)) => Err(DiallingError::Unsaid { key, switch }),
+        None => Ok(is_on == Some(true)),
+    }
+}
+
+fn identity(certificates: Given<'_>, key: Given<'_>) -> Result<Option<Identity>, DiallingError> {
+    match (file(certificates), file(key)) {
+        (None, None) => Ok(None),
+        (Some(certificates), Some(key)) => Ok(Some(Identity { certificates, key })),
+        (Some(_), None) => Err(DiallingError::Half { set: certificates.0, missing: key.0 }),
+        (None, Some(_)) => Err(DiallingError::Half { set: key.0, missing: certificates.0 }),
+    }
+}
+
+fn file((_, path): Given<'_>) -> Option<PathBuf> {
+    (!path.is_empty()).then(|| PathBuf::from(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Of, Values};
+
+    /// What is said about keys that are wrong, or whether TLS is used.
+    fn check(sets: &str, expected: Result<bool, &str>, dial: impl Fn(&Values) -> Result<bool, DiallingError>) {
+        let given: Vec<String> = sets.split_whitespace().map(str::to_owned).collect();
+        let values = Values::collect(Of::Broker, None, std::iter::empty(), &given).unwrap();
+        match (dial(&values), expected) {
+            (Ok(uses_tls), Ok(expected)) => assert_eq!(uses_tls, expected, "{sets}"),
+            (Err(error), Err(expected)) => {
+                let said = tools::chain(&error);
+                assert!(said.contains(expected), "{said}");
+            }
+            (found, _) => panic!("{sets}: {found:?}"),
+        }
+    }
+
+    #[test]
+    fn when_bookies_are_reached_with_tls() {
+        let (on, trusted) = ("bookkeeperTLSClientAuthentication=true", "bookkeeperTLSTrustCertsFilePath=/none/ca.pem");
+        let class = "bookkeeper_tlsProviderFactoryClass=org.apache.bookkeeper.tls.TLSContextFactory";
+        for (sets, expected) in [
+            ("", Ok(false)),
+            (&*format!("bookkeeperTLSClientAuthentication=false {trusted}"), Ok(false)),
+            (trusted, Err("set it to true or to false")),
+            (on, Err("bookkeeperTLSTrustCertsFilePath (PEM)")),
+            (&*format!("{on} {trusted}"), Err("`/none/ca.pem`")),
+            (&*format!("{on} {trusted} bookkeeperTLSKeyFileType=JKS"), Err("openssl pkcs12")),
+            (&*format!("{on} {trusted} bookkeeperTLSKeyFilePath=/k"), Err("not bookkeeperTLSCertificateFilePath")),
+            (&*format!("{class} bookkeeper_clientTrustStore=/none/b.pem"), Err("`/none/b.pem`")),
+        ] {
+            check(sets, expected, |values| Ok(to_bookies(&BookieTls::parse(values).unwrap())?.is_some()));
+        }
+    }
+
+    #[test]
+    fn how_other_brokers_are_reached() {
+        let (on, trusted) = ("brokerClientTlsEnabled=true", "brokerClientTrustCertsFilePath=/none/ca.pem");
+        for (sets, expected) in [
+            ("", Ok(false)),
+            (trusted, Err("set it to true or to false")),
+            (&*format!("{on} {trusted}"), Err("`/none/ca.pem`")),
+            (&*format!("{on} {trusted} brokerClientTlsProtocols=TLSv1"), Err("TLSv1.3, TLSv1.2")),
+            (&*format!("{on} {trusted} brokerClientCertificateFilePath=/c"), Err("not brokerClientKeyFilePath")),
+        ] {
+            check(sets, expected, |values| {
+                Ok(to_brokers(&Between::parse(values).unwrap(), Credentials::default())?.tls.is_some())
+            });
+        }
+        let shown = Credentials::from_plugin("tls", "tlsCertFile:/c,tlsKeyFile:/k").unwrap();
+        let refused = to_brokers(&Between::parse(&Values::default()).unwrap(), shown).unwrap_err();
+        assert!(refused.to_string().contains("brokerClientTlsEnabled=true"), "{refused}");
+    }
+}

@@ -1,0 +1,71 @@
+//! What others see of this process's command line: no secrets.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+
+use crate::config::is_secret;
+
+/// The arguments, of which the system shows none that is secret from now on. To be called once, before there is a second thread;
+/// [`std::env::args`] has the stars afterwards.
+pub(crate) fn take_arguments() -> Vec<OsString> {
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    let given: Vec<&[u8]> = arguments.iter().map(|argument| argument.as_encoded_bytes()).collect();
+    let (given, masked) = (given.join(&0), masked(&given).join(&0));
+    if masked != given {
+        // Where the system does not allow it they stay, as they were for the first millisecond anyway: files are the safe place.
+        let _ = overwrite(&given, &masked);
+    }
+    arguments
+}
+
+/// With a star for each byte of the value in `KEY=VALUE`, `--option=VALUE` and `--option VALUE`, where the name is a secret's.
+fn masked(arguments: &[&[u8]]) -> Vec<Vec<u8>> {
+    let names_secret = |name: &[u8]| matches!(name, b"-sk" | b"-pk") || is_secret(&String::from_utf8_lossy(name));
+    let mut is_value = false;
+    let mask = |argument: &&[u8]| {
+        let pair = argument.strip_prefix(b"--set=").unwrap_or(argument);
+        let sign = pair.iter().position(|byte| *byte == b'=');
+        let hidden = match sign {
+            _ if is_value => argument.len(),
+            Some(sign) if names_secret(&pair[..sign]) => pair.len() - sign - 1,
+            _ => 0,
+        };
+        is_value = sign.is_none() && argument.starts_with(b"-") && names_secret(argument);
+        [&argument[..argument.len() - hidden], &vec![b'*'; hidden]].concat()
+    };
+    arguments.iter().map(mask).collect()
+}
+
+/// The system shows what lies in the process's own memory, at the address in field 48 of its `stat`.
+fn overwrite(given: &[u8], masked: &[u8]) -> io::Result<()> {
+    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    // Field 2 is the name in parentheses, which may have spaces.
+    let start = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(48 - 3)?.parse().ok());
+    let start = start.ok_or(io::ErrorKind::Unsupported)?;
+    let memory = std::fs::File::options().read(true).write(true).open("/proc/self/mem")?;
+    let mut there = vec![0; given.len()];
+    memory.read_exact_at(&mut there, start)?;
+    // Only these very bytes are replaced, by as many, and nothing borrows them: the arguments were copied.
+    if there == given { memory.write_all_at(masked, start) } else { Err(io::ErrorKind::Unsupported.into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn values_of_secrets_become_stars() {
+        for (given, expected) in [
+            (
+                "standalone --set tokenSecretKey=a=b --set clusterName=a",
+                "standalone --set tokenSecretKey=*** --set clusterName=a",
+            ),
+            ("--set=basicAuthConf=ab --set=tlsKeyFilePath=/k", "--set=basicAuthConf=** --set=tlsKeyFilePath=/k"),
+            ("client --auth-params token:a produce", "client --auth-params ******* produce"),
+            ("--auth-params=ab consume", "--auth-params=** consume"),
+            ("tokens create -sk ab -s me", "tokens create -sk ** -s me"),
+        ] {
+            let arguments: Vec<&[u8]> = given.split(' ').map(str::as_bytes).collect();
+            assert_eq!(String::from_utf8(super::masked(&arguments).join(&b' ')).unwrap(), expected);
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! `hulse proxy`: one address for a cluster whose brokers clients cannot reach. The work is the room `proxy`'s.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Parser;
+use client::Credentials;
+use metadata::{Address, ConnectOptions};
+use proxy::{Allowed, Authentication, Door, Listener, Place, Settings};
+use thiserror::Error;
+use tls::ServerTls;
+use tracing::{debug, info};
+
+use crate::config::{self, AtLeastOne, Of, Offer, Proxy as Keys, Values};
+use crate::process::{self, AnyError, Log, Operator};
+use crate::{dialling, front, samples, tls_ports};
+
+#[derive(Debug, Parser)]
+#[command(after_help = "\
+In front of a server on this machine:
+
+  hulse proxy --set brokerServiceURL=pulsar://localhost:6650 --set brokerWebServiceURL=http://localhost:8080 \\
+        --set bindAddress=127.0.0.1 --set servicePort=16650 --set webServicePort=18080")]
+pub(crate) struct Args {
+    /// Properties file with keys of the original's proxy.conf (`hulse keys` lists those that take effect)
+    #[arg(short, long, visible_alias = "config", value_name = "FILE")]
+    conf: Option<PathBuf>,
+    /// One configuration key; wins over the file and the environment; may be repeated
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    sets: Vec<String>,
+    #[command(flatten)]
+    log: Log,
+}
+
+/// Keys that are missing, or wrong together.
+#[derive(Debug, Error)]
+enum SettingsError {
+    #[error("the proxy would find no brokers: set {key}={scheme}://HOST:PORT, or metadataStoreUrl")]
+    NoBrokers { key: &'static str, scheme: &'static str },
+    #[error("{key} is not right: expected {scheme}://HOST:PORT[,HOST:PORT…]")]
+    Url { key: &'static str, scheme: &'static str },
+    #[error("{key} is set, but tlsEnabledWithBroker does not say whether TLS is used: set it to true or to false")]
+    Unsaid { key: &'static str },
+    #[error("metadataStoreUrl names a store of this process alone, where no broker registers: expected zk: or etcd:")]
+    Alone,
+    #[error("{key} asks for TLS, but no port offers it: set servicePortTls or webServicePortTls, or take {key} away")]
+    NoTlsPort { key: &'static str },
+    #[error(
+        "{key} would lend the proxy's identity to everybody: set authenticationEnabled=true (anonymousUserRole lets in those \
+         without credentials), or take {key} away, so that brokers see the credentials of the clients"
+    )]
+    Lent { key: &'static str },
+}
+
+/// All that can be known without a socket.
+struct Plan {
+    keys: Keys,
+    settings: Settings,
+    store: Option<(Address, ConnectOptions)>,
+    /// With the key of each.
+    ports: Vec<(Door, &'static str, u16, Option<ServerTls>)>,
+}
+
+/// Runs until SIGTERM or SIGINT.
+pub(crate) fn run(args: Args) -> Result<(), AnyError> {
+    let values = Values::read(Of::Proxy, args.conf.as_deref(), &args.sets)?;
+    args.log.start();
+    values.tell_without_effect();
+    process::start_and_serve(async |operator| serve(Plan::of(&values)?, operator).await)
+}
+
+/// What a start would refuse before it opens anything.
+pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
+    Plan::of(values).map(drop)
+}
+
+async fn serve(Plan { keys, settings, store, ports }: Plan, operator: Operator) -> Result<(), AnyError> {
+    debug!(keys = ?keys.runtime, "starting");
+    let mut ready = concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready").to_owned();
+    let mut listeners = Vec::new();
+    for (door, key, port, tls) in ports {
+        let socket = front::listen(keys.bind_address.0, port, key)?;
+        let name = if door == Door::Binary { "clients" } else { "REST" };
+        ready += &format!("\n  {name:9} {}://{}", door.scheme(tls.is_some()), socket.local_addr()?);
+        listeners.push((door, Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls }));
+    }
+    if settings.authentication.is_none() && !keys.bind_address.0.is_loopback() {
+        ready += "\n  WARNING   everybody who reaches this address reaches the brokers: set authenticationEnabled=true, here or there";
+    }
+    let store = match store {
+        Some((address, options)) => Some(metadata::connect(&address, &options).await?),
+        None => None,
+    };
+    let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;
+    tools::say(&ready);
+
+    let signal = operator.ends_it().await;
+    info!(signal, "stopping");
+    proxy.stop().await;
+    if let Some(store) = store {
+        store.close().await;
+    }
+    info!("stopped");
+    Ok(())
+}
+
+impl Plan {
+    fn of(values: &Values) -> Result<Plan, AnyError> {
+        let (keys, offer) = (Keys::parse(values)?, Offer::parse(values)?);
+        let store = store(&keys)?;
+        let own = Credentials::from_plugin(&offer.guard.keys.own_plugin, &offer.guard.keys.own_parameters)
+            .map_err(config::OwnCredentialsError::from)?;
+        let switch = ("tlsEnabledWithBroker", keys.tls_with_brokers.0);
+        let count = |number| config::limit(number).map(|count| count as usize);
+        let max_files = process::max_open_files();
+        let settings = Settings {
+            brokers: brokers(&keys, Door::Binary, store.is_some())?,
+            web_brokers: brokers(&keys, Door::Web, store.is_some())?,
+            allowed: Allowed {
+                hosts: keys.allowed_hosts.clone(),
+                networks: keys.allowed_networks.clone(),
+                ports: keys.allowed_ports.clone(),
+            },
+            authentication: authentication(&keys, &offer, own.clone())?,
+            tls: dialling::to_brokers_by(switch, &offer.between, own)?.tls,
+            connect_timeout: milliseconds(keys.connect_timeout_ms),
+            http_timeout: milliseconds(keys.http_timeout_ms),
+            threads: count(keys.threads),
+            connections: proxy::ConnectionLimits {
+                in_all: count(keys.max_connections),
+                by_address: count(keys.max_connections_per_ip),
+                waiting: offer.strangers.half_open(max_files),
+            },
+            web_limits: offer.strangers.of_web(max_files),
+            max_lookups: keys.max_lookups.0 as usize,
+            web_sockets: keys.web_sockets,
+            status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),
+            has_metrics: keys.has_metrics,
+            process_samples: || samples::process().iter().map(|one| (one.name, one.kind, one.value)).collect(),
+        };
+        let [clear, clear_web] = keys.clear_ports(values);
+        let (tls, web_tls) = offered(&keys, &offer)?.unzip();
+        let ports = [
+            (Door::Binary, "servicePort", clear, None),
+            (Door::Binary, "servicePortTls", keys.service_port_tls.0, tls),
+            (Door::Web, "webServicePort", clear_web, None),
+            (Door::Web, "webServicePortTls", offer.strangers.web_service_port_tls.0, web_tls),
+        ];
+        let ports = ports.into_iter().filter_map(|(door, key, port, tls)| Some((door, key, port?, tls))).collect();
+        Ok(Plan { keys, settings, store, ports })
+    }
+}
+
+fn milliseconds(count: AtLeastOne) -> Duration {
+    Duration::from_millis(count.0.into())
+}
+
+fn store(keys: &Keys) -> Result<Option<(Address, ConnectOptions)>, AnyError> {
+    let Some(text) = [&keys.metadata_store_url, &keys.zookeeper_servers].into_iter().find(|text| !text.is_empty())
+    else {
+        return Ok(None);
+    };
+    let address = text.parse()?;
+    if matches!(address, Address::Memory { .. }) {
+        return Err(SettingsError::Alone.into());
+    }
+    let config_path = Some(&keys.metadata_store_config_path).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let options =
+        ConnectOptions { session_timeout: milliseconds(keys.session_timeout_ms), config_path, ..Default::default() };
+    Ok(Some((address, options)))
+}
+
+fn brokers(keys: &Keys, door: Door, has_store: bool) -> Result<Vec<Place>, SettingsError> {
+    let (clear, secured) = match door {
+        Door::Binary => (("brokerServiceURL", &keys.broker_url), ("brokerServiceURLTLS", &keys.broker_url_tls)),
+        Door::Web => {
+            (("brokerWebServiceURL", &keys.broker_web_url), ("brokerWebServiceURLTLS", &keys.broker_web_url_tls))
+        }
+    };
+    let ((key, url), is_tls) = match keys.tls_with_brokers.0 {
+        Some(true) => (secured, true),
+        None if !secured.1.is_empty() => return Err(SettingsError::Unsaid { key: secured.0 }),
+        Some(false) | None => (clear, false),
+    };
+    let scheme = door.scheme(is_tls);
+    match url.as_str() {
+        "" if has_store => Ok(Vec::new()),
+        "" => Err(SettingsError::NoBrokers { key, scheme }),
+        url => Place::all_of(url, door, is_tls).ok_or(SettingsError::Url { key, scheme }),
+    }
+}
+
+fn authentication(keys: &Keys, offer: &Offer, own: Credentials) -> Result<Option<Authentication>, AnyError> {
+    let Some((binary, web)) = offer.guard.doorkeepers()? else {
+        if own.method() != "none" {
+            return Err(SettingsError::Lent { key: "brokerClientAuthenticationPlugin" }.into());
+        }
+        if keys.tls_with_brokers.0 == Some(true) && !offer.between.certificates.is_empty() {
+            return Err(SettingsError::Lent { key: "brokerClientCertificateFilePath" }.into());
+        }
+        return Ok(None);
+    };
+    let web = Arc::new(web);
+    Ok(Some(Authentication {
+        authenticator: binary.authenticator,
+        renewal_time: binary.renewal_time,
+        of_request: Box::new(move |headers, certificate| {
+            let web = Arc::clone(&web);
+            Box::pin(async move { web.identity(headers, certificate).await })
+        }),
+        own,
+        forwards_credentials: keys.forwards_credentials,
+        guards_metrics: keys.guards_metrics,
+    }))
+}
+
+/// For the binary protocol and for HTTPS. `None`: no port is for TLS.
+fn offered(keys: &Keys, offer: &Offer) -> Result<Option<(ServerTls, ServerTls)>, AnyError> {
+    if keys.service_port_tls.0.or(offer.strangers.web_service_port_tls.0).is_some() {
+        return Ok(Some((tls_ports::offered(&offer.tls)?, tls_ports::offered(&offer.tls.of_web())?)));
+    }
+    match tls_ports::counted_on(&offer.tls).or(keys.tls_enabled.then_some("tlsEnabledInProxy")) {
+        Some(key) => Err(SettingsError::NoTlsPort { key }.into()),
+        None => Ok(None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_cannot_be() {
+        for (sets, expected) in [
+            ("brokerServiceURL=", "set brokerServiceURL=pulsar://HOST:PORT, or metadataStoreUrl"),
+            ("brokerServiceURL=http://b", "brokerServiceURL is not right: expected pulsar://"),
+            ("brokerServiceURLTLS=pulsar+ssl://b", "tlsEnabledWithBroker does not say"),
+            ("brokerClientTrustCertsFilePath=/ca", "tlsEnabledWithBroker does not say"),
+            ("tlsEnabledWithBroker=true", "set brokerServiceURLTLS=pulsar+ssl://"),
+            ("brokerClientTlsEnabled=true", "cannot start with brokerClientTlsEnabled"),
+            ("tlsEnabledInProxy=true", "set servicePortTls"),
+            ("servicePortTls=1", "TLS needs tlsCertificateFilePath"),
+            ("metadataStoreUrl=memory:local", "where no broker registers"),
+            ("brokerClientAuthenticationPlugin=token brokerClientAuthenticationParameters=x", "would lend"),
+            ("authenticationEnabled=true authorizationEnabled=true", "cannot start with authorizationEnabled"),
+            ("brokerProxyAllowedIPAddresses=10.0.0.0/33", "expected addresses such as"),
+        ] {
+            let all = format!("brokerServiceURL=pulsar://b brokerWebServiceURL=http://b {sets}");
+            let all: Vec<String> = all.split(' ').map(str::to_owned).collect();
+            let values = Values::collect(Of::Proxy, None, std::iter::empty(), &all);
+            let error = values.map_err(AnyError::from).and_then(|values| check(&values)).unwrap_err().to_string();
+            assert!(error.contains(expected), "{sets}: {error}");
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! The ways that are switched on, and which of them is asked.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use tracing::info;
+
+use crate::open_id::{OpenId, OpenIdSettings};
+use crate::passwords::Passwords;
+use crate::proxies::{OwnName, ProxySettings};
+use crate::token::{TokenSettings, Tokens};
+use crate::{BadSettings, Identity, MAX_CREDENTIALS, Presented, Refused, certificate};
+
+/// Which ways there are, and what they need to know.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// `authenticationProviders`: class names of the original.
+    pub providers: Vec<String>,
+    /// `anonymousUserRole`: of those who show no credentials.
+    pub anonymous: Option<String>,
+    pub token: TokenSettings,
+    /// `basicAuthConf`: the list of users, or where it is.
+    pub basic: String,
+    pub open_id: OpenIdSettings,
+    pub proxies: ProxySettings,
+}
+
+/// Decides who somebody is. Cheap to clone.
+#[derive(Clone)]
+pub struct Authenticator {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    providers: Vec<Provider>,
+    anonymous: Option<Identity>,
+    proxies: ProxySettings,
+}
+
+/// A way to prove who one is.
+enum Provider {
+    Token(Tokens),
+    Basic(Passwords),
+    Tls,
+    OpenId(OpenId),
+}
+
+const PACKAGE: &str = "org.apache.pulsar.broker.authentication.";
+
+impl Provider {
+    /// `class`: as the original names it.
+    fn new(class: &str, settings: &Settings) -> Result<Self, BadSettings> {
+        let unsupported = |why| BadSettings::Provider(class.to_owned(), why);
+        match class.strip_prefix(PACKAGE) {
+            Some("AuthenticationProviderToken") => Tokens::new(&settings.token).map(Self::Token),
+            Some("AuthenticationProviderBasic") => Passwords::new(&settings.basic).map(Self::Basic),
+            Some("AuthenticationProviderTls") => Ok(Self::Tls),
+            Some("oidc.AuthenticationProviderOpenID") => OpenId::new(&settings.open_id).map(Self::OpenId),
+            Some("AuthenticationProviderSasl") => Err(unsupported("Kerberos (SASL) is not supported")),
+            Some("AuthenticationProviderAthenz") => Err(unsupported("Athenz is not supported")),
+            _ => Err(unsupported(
+                "there is no such provider here; those of Pulsar for tokens, basic authentication, TLS and OpenID Connect are supported, by their class names",
+            )),
+        }
+    }
+
+    fn method(&self) -> &'static str {
+        match self {
+            Self::Token(_) | Self::OpenId(_) => "token",
+            Self::Basic(_) => "basic",
+            Self::Tls => "tls",
+        }
+    }
+
+    async fn authenticate(&self, presented: Presented<'_>) -> Result<Identity, Refused> {
+        match self {
+            Self::Token(tokens) => tokens.check(presented.data, now()),
+            Self::Basic(passwords) => passwords.check(presented.data).await,
+            Self::OpenId(issuers) => issuers.check(presented.data).await,
+            Self::Tls => presented
+                .certificate
+                .and_then(certificate::common_name)
+                .map(|name| Identity::lasting(&name))
+                .ok_or_else(|| Refused::new("there is no client certificate with a common name")),
+        }
+    }
+}
+
+impl Authenticator {
+    /// Reads keys and lists of users.
+    ///
+    /// # Errors
+    /// With these settings nobody could prove who he is, or not as they say: the process must not start.
+    pub fn new(settings: &Settings) -> Result<Self, BadSettings> {
+        let classes = settings.providers.iter().map(|class| class.trim()).filter(|class| !class.is_empty());
+        let providers = classes.map(|class| Provider::new(class, settings)).collect::<Result<Vec<_>, _>>()?;
+        let anonymous = settings.anonymous.as_deref().map(str::trim).filter(|role| !role.is_empty());
+        if providers.is_empty() && anonymous.is_none() {
+            return Err(BadSettings::NoProvider);
+        }
+        let methods: Vec<&str> = providers.iter().map(Provider::method).collect();
+        info!(?methods, anonymous, "clients have to authenticate");
+        Ok(Self {
+            inner: Arc::new(Inner {
+                providers,
+                anonymous: anonymous.map(Identity::lasting),
+                proxies: settings.proxies.clone(),
+            }),
+        })
+    }
+
+    /// Who somebody without credentials is.
+    pub fn anonymous(&self) -> Option<&Identity> {
+        self.inner.anonymous.as_ref()
+    }
+
+    /// Whether `role` may ask for whom it says to ask.
+    ///
+    /// # Errors
+    /// Only proxies may name somebody else, and they have to.
+    pub fn check_original(&self, role: &str, original: Option<&str>, own_name: OwnName) -> Result<(), Refused> {
+        self.inner.proxies.check(role, original, own_name)
+    }
+
+    /// `authenticateOriginalAuthData`: those for whom a proxy asks have to prove themselves, too.
+    pub fn original_proves_itself(&self) -> bool {
+        self.inner.proxies.original_proves_itself
+    }
+
+    /// Whether only a proxy may call itself one, and this one is none.
+    pub fn is_no_proxy(&self, role: &str) -> bool {
+        self.inner.proxies.are_checked && !self.inner.proxies.is_proxy(role)
+    }
+
+    /// Who presents this. With a method that nobody knows, among them none at all, he is anonymous, if that is allowed.
+    ///
+    /// # Errors
+    /// The credentials prove nothing, or not in a way that is switched on.
+    pub async fn authenticate(&self, presented: Presented<'_>) -> Result<Identity, Refused> {
+        match &self.inner.anonymous {
+            Some(anonymous) if !self.knows(presented.method) => Ok(anonymous.clone()),
+            _ => self.prove(presented).await,
+        }
+    }
+
+    /// The same for those who are never anonymous.
+    ///
+    /// # Errors
+    /// As [`Self::authenticate`].
+    pub async fn prove(&self, presented: Presented<'_>) -> Result<Identity, Refused> {
+        if presented.data.len() > MAX_CREDENTIALS {
+            return Err(Refused::new(format!("credentials of {} bytes are too long", presented.data.len())));
+        }
+        let mut refused = None;
+        for provider in self.inner.providers.iter().filter(|provider| provider.method() == presented.method) {
+            match provider.authenticate(presented).await {
+                Ok(identity) => return Ok(identity),
+                Err(reason) => refused = Some(reason),
+            }
+        }
+        Err(refused.unwrap_or_else(|| {
+            let method: String = presented.method.chars().take(32).collect();
+            Refused::new(format!("no provider for the method `{}`", method.escape_debug()))
+        }))
+    }
+
+    fn knows(&self, method: &str) -> bool {
+        self.inner.providers.iter().any(|provider| provider.method() == method)
+    }
+}
+
+impl fmt::Debug for Authenticator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.inner.providers.iter().map(Provider::method)).finish()
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the shell reads the clock for those who check times")]
+pub(crate) fn now() -> SystemTime {
+    SystemTime::now()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `secret` is the password of `user`; the secret key is 32 times `k`.
+    fn settings(providers: &[&str], anonymous: &str) -> Settings {
+        Settings {
+            providers: providers.iter().map(|name| format!("{PACKAGE}AuthenticationProvider{name}")).collect(),
+            anonymous: Some(anonymous.to_owned()),
+            token: TokenSettings { secret_key: format!("data:,{}", "k".repeat(32)), ..Default::default() },
+            basic: "data:,user:abNANd1rDfiNc".to_owned(),
+            open_id: OpenIdSettings::default(),
+            proxies: ProxySettings::default(),
+        }
+    }
+
+    #[tokio::test]
+    async fn the_method_decides_who_is_asked() {
+        let (all, some) = (["Token", "Basic", "Tls"], ["Basic"]);
+        let unknown = "no provider for the method `token`";
+        let long = "x".repeat(MAX_CREDENTIALS + 1);
+        for (providers, anonymous, method, data, expected) in [
+            (&all[..], "", "basic", "user:secret", Ok("user")),
+            (&all, "", "token", "user:secret", Err("the token does not have three parts")),
+            (&all, "", "tls", "user:secret", Err("there is no client certificate with a common name")),
+            (&all, "", "", "", Err("no provider for the method ``")),
+            (&all, "", "none", "", Err("no provider for the method `none`")),
+            (&all, "guest", "none", "", Ok("guest")),
+            (&all, "guest", "basic", "user:x", Err("unknown user or wrong password")),
+            (&all, "guest", "basic", &long, Err("credentials of 65537 bytes are too long")),
+            (&some, "", "token", "x", Err(unknown)),
+            (&some, "guest", "token", "x", Ok("guest")),
+            (&[], "guest", "token", "x", Ok("guest")),
+        ] {
+            let authenticator = Authenticator::new(&settings(providers, anonymous)).unwrap();
+            let found =
+                authenticator.authenticate(Presented { method, data: data.as_bytes(), certificate: None }).await;
+            let found = found.map(|identity| identity.role.to_string()).map_err(|refused| refused.to_string());
+            assert_eq!(found, expected.map(str::to_owned).map_err(str::to_owned), "{method} {providers:?}");
+        }
+    }
+
+    #[test]
+    fn providers_that_are_not_here_are_refused_by_name() {
+        for (class, expected) in [
+            ("org.apache.pulsar.broker.authentication.AuthenticationProviderSasl", "Kerberos (SASL) is not supported"),
+            ("org.apache.pulsar.broker.authentication.AuthenticationProviderAthenz", "Athenz is not supported"),
+            ("com.example.Mine", "there is no such provider here"),
+            ("AuthenticationProviderToken", "there is no such provider here"),
+        ] {
+            let settings = Settings { providers: vec![class.to_owned()], ..settings(&[], "guest") };
+            let error = Authenticator::new(&settings).err().unwrap().to_string();
+            assert!(error.contains(class) && error.contains(expected), "{error}");
+        }
+        let nothing = Authenticator::new(&Settings::default()).err().unwrap();
+        assert!(matches!(nothing, BadSettings::NoProvider));
+    }
+}

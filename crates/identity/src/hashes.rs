@@ -1,0 +1,114 @@
+//! Hashes of passwords as `htpasswd` writes them. The original takes the first two, which are weak by today's measure.
+
+mod apr1;
+mod des;
+
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA1_OUTPUT_LEN, digest};
+use sha_crypt::{PasswordVerifier as _, ShaCrypt};
+
+use crate::source;
+
+/// A password that was hashed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Hash {
+    /// `$apr1$SALT$…`, the default of `htpasswd`.
+    Apr1(String),
+    /// `crypt(3)` of old: two characters of salt, eleven of hash; `htpasswd -d`.
+    Des(String),
+    /// `$2y$COST$…`; `htpasswd -B`.
+    Bcrypt(String),
+    /// `$5$SALT$…` and `$6$SALT$…`; `htpasswd -2` and `-5`.
+    Sha2(String),
+    /// `{SHA}…`, without salt; `htpasswd -s`.
+    Sha1(Vec<u8>),
+}
+
+impl Hash {
+    /// `None`: of another kind.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        if let Some(digest) = text.strip_prefix("{SHA}") {
+            return source::decode(digest).filter(|digest| digest.len() == SHA1_OUTPUT_LEN).map(Self::Sha1);
+        }
+        let is_hash = |hash: &str, len| hash.len() == len && hash.bytes().all(|char| des::value(char).is_some());
+        let kind = match text.split('$').collect::<Vec<_>>()[..] {
+            ["", "apr1", salt, _] if salt.len() <= 8 => Self::Apr1,
+            ["", "2a" | "2b" | "2y", _, hash] if is_hash(hash, 53) => Self::Bcrypt,
+            ["", "5", _, .., hash] if is_hash(hash, 43) => Self::Sha2,
+            ["", "6", _, .., hash] if is_hash(hash, 86) => Self::Sha2,
+            [hash] if is_hash(hash, 13) => Self::Des,
+            _ => return None,
+        };
+        Some(kind(text.to_owned()))
+    }
+
+    /// Slow on purpose. How long a comparison takes says something of a hash only, from which there is no way back.
+    pub(crate) fn is_of(&self, password: &[u8]) -> bool {
+        match self {
+            Self::Apr1(kept) => *kept == apr1::hash(password, kept.split('$').nth(2).unwrap_or_default()),
+            Self::Des(kept) => *kept == des::hash(password, kept),
+            Self::Bcrypt(kept) => bcrypt::verify(password, kept).unwrap_or(false),
+            Self::Sha2(kept) => ShaCrypt::default().verify_password(password, kept.as_str()).is_ok(),
+            Self::Sha1(kept) => kept == digest(&SHA1_FOR_LEGACY_USE_ONLY, password).as_ref(),
+        }
+    }
+}
+
+/// Six bits as a character: the alphabet of `crypt(3)`.
+const ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What the library that the original uses (commons-codec) makes of them.
+    #[test]
+    fn hashes_of_the_original() {
+        for (password, hash) in [
+            ("secret", "abNANd1rDfiNc"),
+            ("", "abmF1QH4PEr.E"),
+            ("x", "./7H4fGCYxIHQ"),
+            ("pässwörd", "zZw8laZTywrOQ"),
+            ("12345678", "00nGDmsyQv3qU"),
+            ("123456789", "00nGDmsyQv3qU"),
+            ("correct horse battery staple", "q7TAS9beSzvdI"),
+            ("secret", "$apr1$saltsalt$LrttParrLPdxvgutaSXWJ0"),
+            ("", "$apr1$saltsalt$a8ml/vK5HEjiZ5oypDWA7/"),
+            ("x", "$apr1$a$CwOs8ZUV1Vmp.iAwImfTn1"),
+            ("pässwörd", "$apr1$./09azAZ$/QdPT3cMseY9zTNsEVe5G."),
+            ("0123456789abcdef", "$apr1$12$75lbnqjVi0uPF5F5iVnOg."),
+            ("0123456789abcdefg", "$apr1$12$2ikKh00LCFRSs796.CdyL."),
+            (
+                "correct horse battery staple, and much more of it than anybody types",
+                "$apr1$q7q7$5sR2IdKtlyjxJ.TlWmCcz/",
+            ),
+        ] {
+            let kept = Hash::parse(hash).unwrap();
+            assert!(kept.is_of(password.as_bytes()), "{password} {hash}");
+            assert!(!kept.is_of(format!("!{password}").as_bytes()), "{password} {hash}");
+        }
+    }
+
+    /// What `htpasswd` 2.4 writes with `-B`, `-2`, `-5`, `-5 -r 1000` and `-s`.
+    #[test]
+    fn further_hashes_of_htpasswd() {
+        for hash in [
+            "$2y$05$W9z9a/eNT3xbQi.Bvc5YtudYbgM0DMQoUXS3qCDtHamFIANrFgj4K",
+            "$5$jcpKKIuYBn/ReJCj$wnF6vjyYbXOCIQgJs4xtI3N5VouH74DWahY6nw4waU5",
+            "$6$Vop5Mn5RIbo8Clig$UCv3hxtXK/Y.PASA0Am8z77kcHBWCBMM2P685WVdix6uMWJl/oXgXNc54O/di7F0mKpXUnLLQPCRs3YwcpeWw/",
+            "$6$rounds=1000$da2AhVQAEURlnJxx$gOZO/hXwZLmH8XmmP8Q828GAw3SI1shkbB7CltWkWOuc7S871hXI3VIH6fSSXeFFvuZQw7BH8jqV8mxfur9rx/",
+            "{SHA}9Rfd8dMqES/xrVXGbRsSyzjn6Pc=",
+        ] {
+            let kept = Hash::parse(hash).unwrap();
+            assert!(kept.is_of("pässwörd".as_bytes()) && !kept.is_of(b"password"), "{hash}");
+        }
+    }
+
+    #[test]
+    fn other_hashes_are_told_apart() {
+        for text in
+            ["", "secret", "{SHA}5en6", "$2y$05$abc", "$5$salt$x", "$apr1$x", "$apr1$123456789$x", "$1$saltsalt$x"]
+        {
+            assert_eq!(Hash::parse(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Keys that signatures of tokens are checked with.
+
+use p521::ecdsa::signature::Verifier as _;
+use ring::hmac;
+use ring::rsa::PublicKeyComponents;
+use ring::signature::{self, RsaParameters, UnparsedPublicKey};
+use tls::der::{BIT_STRING, Der, INTEGER, OBJECT_ID, SEQUENCE};
+
+use crate::source;
+
+/// A key knows by itself which algorithms it may be used with: a token's word for it would let its writer choose.
+pub(crate) enum Key {
+    Secret(Vec<u8>),
+    Rsa(PublicKeyComponents<Vec<u8>>),
+    /// The points, uncompressed.
+    P256(Vec<u8>),
+    P384(Vec<u8>),
+    P521(Vec<u8>),
+}
+
+/// Shorter ones can be guessed. RFC 7518, 3.2 and 3.3
+const MIN_SECRET_BYTES: usize = 32;
+const RSA_BYTES: std::ops::RangeInclusive<usize> = 256..=1024;
+
+pub(crate) const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01];
+pub(crate) const ELLIPTIC_CURVE: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
+pub(crate) const CURVE_P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
+pub(crate) const CURVE_P384: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x22];
+pub(crate) const CURVE_P521: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x23];
+
+/// Why a signature does not hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mismatch {
+    /// The key is for other algorithms.
+    Algorithm,
+    /// It is too short for this one.
+    Weak,
+    Signature,
+}
+
+impl Key {
+    pub(crate) fn secret(bytes: Vec<u8>) -> Result<Self, String> {
+        match bytes.len() {
+            MIN_SECRET_BYTES.. => Ok(Self::Secret(bytes)),
+            len => Err(too_short(len)),
+        }
+    }
+
+    /// Reads a public key as `hulse tokens`, `pulsar tokens` and OpenSSL write it, DER or PEM.
+    pub(crate) fn public(bytes: &[u8]) -> Result<Self, String> {
+        let unwrapped = std::str::from_utf8(bytes).ok().and_then(|text| pem(text, "PUBLIC KEY"));
+        let der = unwrapped.as_deref().unwrap_or(bytes);
+        let (kind, curve, key) = key_info(der).ok_or("not a public key in DER or PEM form (`BEGIN PUBLIC KEY`)")?;
+        match kind {
+            RSA => {
+                let mut numbers = Der(key).expect(SEQUENCE).ok_or("damaged RSA key")?;
+                let (n, e) = numbers.expect(INTEGER).zip(numbers.expect(INTEGER)).ok_or("damaged RSA key")?;
+                Self::rsa(n.0, e.0)
+            }
+            ELLIPTIC_CURVE if curve == CURVE_P256 => Ok(Self::P256(key.to_vec())),
+            ELLIPTIC_CURVE if curve == CURVE_P384 => Ok(Self::P384(key.to_vec())),
+            ELLIPTIC_CURVE if curve == CURVE_P521 => Ok(Self::P521(key.to_vec())),
+            _ => Err("a public key of another kind than RSA, P-256, P-384 and P-521".into()),
+        }
+    }
+
+    pub(crate) fn rsa(n: &[u8], e: &[u8]) -> Result<Self, String> {
+        let number = |bytes: &[u8]| bytes.iter().copied().skip_while(|byte| *byte == 0).collect::<Vec<u8>>();
+        let key = PublicKeyComponents { n: number(n), e: number(e) };
+        if RSA_BYTES.contains(&key.n.len()) {
+            Ok(Self::Rsa(key))
+        } else {
+            Err(format!("an RSA key of {} bits, 2048 to 8192 are allowed", key.n.len() * 8))
+        }
+    }
+
+    /// `curve`: as JSON keys name it. `None`: it is not known, or the numbers are not of its length.
+    pub(crate) fn point(curve: &str, x: &[u8], y: &[u8]) -> Option<Self> {
+        let point = [&[4], x, y].concat();
+        match (curve, x.len(), y.len()) {
+            ("P-256", 32, 32) => Some(Self::P256(point)),
+            ("P-384", 48, 48) => Some(Self::P384(point)),
+            ("P-521", 66, 66) => Some(Self::P521(point)),
+            _ => None,
+        }
+    }
+
+    /// The family as `tokenPublicAlg` names algorithms.
+    pub(crate) fn is_for(&self, algorithm: &str) -> bool {
+        let family: &[&str] = match self {
+            Self::Secret(_) => &["HS"],
+            Self::Rsa(_) => &["RS", "PS"],
+            Self::P256(_) | Self::P384(_) | Self::P521(_) => &["ES"],
+        };
+        family.iter().any(|family| algorithm.get(..2).is_some_and(|first| first.eq_ignore_ascii_case(family)))
+    }
+
+    /// `algorithm`: as the token names it.
+    pub(crate) fn verify(&self, algorithm: &str, message: &[u8], signature: &[u8]) -> Result<(), Mismatch> {
+        let algorithm = algorithm.to_ascii_uppercase();
+        let holds = match self {
+            Self::Secret(secret) => {
+                let (algorithm, min_bytes) = match algorithm.as_str() {
+                    "HS256" => (hmac::HMAC_SHA256, 32),
+                    "HS384" => (hmac::HMAC_SHA384, 48),
+                    "HS512" => (hmac::HMAC_SHA512, 64),
+                    _ => return Err(Mismatch::Algorithm),
+                };
+                if secret.len() < min_bytes {
+                    return Err(Mismatch::Weak);
+                }
+                hmac::verify(&hmac::Key::new(algorithm, secret), message, signature)
+            }
+            Self::Rsa(key) => {
+                let parameters: &RsaParameters = match algorithm.as_str() {
+                    "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+                    "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+                    "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+                    "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+                    "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+                    "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+                    _ => return Err(Mismatch::Algorithm),
+                };
+                key.verify(parameters, message, signature)
+            }
+            Self::P256(point) if algorithm == "ES256" => {
+                UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, point).verify(message, signature)
+            }
+            Self::P384(point) if algorithm == "ES384" => {
+                UnparsedPublicKey::new(&signature::ECDSA_P384_SHA384_FIXED, point).verify(message, signature)
+            }
+            Self::P521(point) if algorithm == "ES512" => p521::ecdsa::VerifyingKey::from_sec1_bytes(point)
+                .and_then(|key| key.verify(message, &p521::ecdsa::Signature::from_slice(signature)?))
+                .map_err(|_| ring::error::Unspecified),
+            Self::P256(_) | Self::P384(_) | Self::P521(_) => return Err(Mismatch::Algorithm),
+        };
+        holds.map_err(|_| Mismatch::Signature)
+    }
+}
+
+/// Of a secret key.
+pub(crate) fn too_short(len: usize) -> String {
+    format!(
+        "a secret key of {len} bytes is too short, {MIN_SECRET_BYTES} are needed (or the value is the path of a file that does not exist)"
+    )
+}
+
+/// What is between the lines of a PEM file. `kind`: `PUBLIC KEY`, `PRIVATE KEY`.
+pub(crate) fn pem(text: &str, kind: &str) -> Option<Vec<u8>> {
+    let (_, rest) = text.split_once(&format!("-----BEGIN {kind}-----"))?;
+    let (inner, _) = rest.split_once(&format!("-----END {kind}-----"))?;
+    source::decode(&inner.split_whitespace().collect::<String>())
+}
+
+/// SubjectPublicKeyInfo: kind of key, its curve if it has one, the key itself.
+fn key_info(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+    let mut info = Der(der).expect(SEQUENCE)?;
+    let mut algorithm = info.expect(SEQUENCE)?;
+    let kind = algorithm.expect(OBJECT_ID)?.0;
+    let curve = algorithm.expect(OBJECT_ID).map_or(&[][..], |curve| curve.0);
+    // The first byte counts the bits that are left over in the last one.
+    let [0, key @ ..] = info.expect(BIT_STRING)?.0 else { return None };
+    Some((kind, curve, key))
+}

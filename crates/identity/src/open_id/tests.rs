@@ -1,0 +1,190 @@
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::token::encode;
+
+/// An issuer on this machine, with keys that can be exchanged.
+struct Mock {
+    url: String,
+    keys: Arc<std::sync::Mutex<Vec<(String, EcdsaKeyPair)>>>,
+    /// Requests for its keys.
+    asked: Arc<AtomicUsize>,
+}
+
+fn key_pair() -> EcdsaKeyPair {
+    let random = SystemRandom::new();
+    let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).unwrap();
+    EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8.as_ref(), &random).unwrap()
+}
+
+impl Mock {
+    async fn start(called: Option<&str>) -> Mock {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (called, own) = (called.unwrap_or(&url).to_owned(), url.clone());
+        let (keys, asked) = (Arc::new(std::sync::Mutex::new(Vec::new())), Arc::new(AtomicUsize::new(0)));
+        let mock = Mock { url, keys: Arc::clone(&keys), asked: Arc::clone(&asked) };
+        tokio::spawn(async move {
+            while let Ok((mut socket, _)) = listener.accept().await {
+                let mut request = [0; 4096];
+                let read = socket.read(&mut request).await.unwrap();
+                let body = if request[..read].starts_with(b"GET /.well-known/openid-configuration ") {
+                    json!({ "issuer": called, "jwks_uri": format!("{own}/keys") })
+                } else {
+                    asked.fetch_add(1, SeqCst);
+                    let keys = keys.lock().unwrap();
+                    let mut known: Vec<Value> = keys.iter().map(|(id, pair)| public(id, pair)).collect();
+                    known.push(json!({ "kid": "other", "kty": "OKP", "crv": "Ed25519", "x": "AAAA" }));
+                    json!({ "keys": known })
+                };
+                let body = body.to_string();
+                let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+                socket.write_all(answer.as_bytes()).await.unwrap();
+            }
+        });
+        mock.exchange("first");
+        mock
+    }
+
+    fn exchange(&self, id: &str) {
+        *self.keys.lock().unwrap() = vec![(id.to_owned(), key_pair())];
+    }
+
+    fn settings(&self) -> OpenIdSettings {
+        OpenIdSettings {
+            issuers: vec![self.url.clone()],
+            audiences: vec!["us".to_owned()],
+            must_be_encrypted: false,
+            ..Default::default()
+        }
+    }
+
+    /// Signed with the first of its keys.
+    fn token(&self, header: Value, claims: Value) -> String {
+        let signed = format!("{}.{}", encode(header.to_string().as_bytes()), encode(claims.to_string().as_bytes()));
+        let signature = self.keys.lock().unwrap()[0].1.sign(&SystemRandom::new(), signed.as_bytes()).unwrap();
+        format!("{signed}.{}", encode(signature.as_ref()))
+    }
+}
+
+fn public(id: &str, pair: &EcdsaKeyPair) -> Value {
+    let point = &pair.public_key().as_ref()[1..];
+    json!({ "kid": id, "kty": "EC", "crv": "P-256", "alg": "ES256", "x": encode(&point[..32]), "y": encode(&point[32..]) })
+}
+
+async fn outcome(open_id: &OpenId, token: &str) -> Result<String, String> {
+    let found = open_id.check(token.as_bytes()).await;
+    found.map(|identity| identity.role.to_string()).map_err(|refused| refused.to_string())
+}
+
+const FAR: u64 = 10_000_000_000;
+
+#[tokio::test]
+async fn tokens_of_allowed_issuers_hold() {
+    let mock = Mock::start(None).await;
+    let open_id = OpenId::new(&mock.settings()).unwrap();
+    let header = |kid: &str| json!({ "alg": "ES256", "kid": kid });
+    let claims = |issuer: &str, audience: &str| json!({ "iss": issuer, "aud": audience, "sub": "reader", "exp": FAR });
+    let ours = claims(&mock.url, "us");
+    for (header, claims, expected) in [
+        (
+            header("first"),
+            claims("http://127.0.0.1:1", "us"),
+            Err("the token's issuer is not one of openIDAllowedTokenIssuers"),
+        ),
+        (header("first"), claims(&mock.url, "them"), Err("the token is for another audience")),
+        (header("first"), json!({ "iss": mock.url, "aud": "us", "sub": "reader" }), Err("the token has no end")),
+        (json!({ "alg": "ES256" }), ours.clone(), Err("the token does not say which key has signed it")),
+        (header("first"), ours.clone(), Ok("reader")),
+        (header("../../first"), ours.clone(), Err("the token's issuer has no such key")),
+        (header("other"), ours.clone(), Err("the token's issuer has no such key")),
+        (json!({ "alg": "ES384", "kid": "first" }), ours.clone(), Err("the token's algorithm is not one of the key")),
+        (json!({ "alg": "HS256", "kid": "first" }), ours.clone(), Err("the token's algorithm is not one of the key")),
+    ] {
+        let token = mock.token(header, claims);
+        assert_eq!(outcome(&open_id, &token).await, expected.map(str::to_owned).map_err(str::to_owned), "{token}");
+    }
+    // Unknown keys do not make it ask again and again.
+    assert_eq!(mock.asked.load(SeqCst), 1);
+    let forged = mock.token(header("first"), ours.clone());
+    mock.exchange("first");
+    let another = "the token is signed with another key, or was changed";
+    assert_eq!(outcome(&open_id, &mock.token(header("first"), ours)).await, Err(another.to_owned()));
+    assert_eq!(outcome(&open_id, &forged).await, Ok("reader".to_owned()));
+}
+
+#[tokio::test]
+async fn keys_are_changed_over() {
+    let mock = Mock::start(None).await;
+    let upkeep = Upkeep { unknown_key: Duration::ZERO, ..OpenIdSettings::default().upkeep };
+    let open_id = OpenId::new(&OpenIdSettings { upkeep, ..mock.settings() }).unwrap();
+    for id in ["first", "second"] {
+        mock.exchange(id);
+        let claims = json!({ "iss": mock.url, "aud": ["them", "us"], "sub": "reader", "exp": FAR });
+        let token = mock.token(json!({ "alg": "ES256", "kid": id }), claims);
+        assert_eq!(outcome(&open_id, &token).await, Ok("reader".to_owned()), "{id}");
+    }
+    let pretender = Mock::start(Some("https://issuer.example.com")).await;
+    let open_id = OpenId::new(&pretender.settings()).unwrap();
+    let claims = json!({ "iss": pretender.url, "aud": "us", "sub": "reader", "exp": FAR });
+    let token = pretender.token(json!({ "alg": "ES256", "kid": "first" }), claims);
+    assert!(outcome(&open_id, &token).await.is_err());
+}
+
+#[test]
+fn when_an_issuer_is_asked() {
+    let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
+    let ago = |seconds: Option<u64>| seconds.map(|seconds| now - Duration::from_secs(seconds));
+    let seconds = Duration::from_secs;
+    let upkeep = Upkeep { refresh: seconds(1000), expiry: seconds(2000), unknown_key: seconds(300) };
+    let point = [4; 65];
+    // Seconds since the keys were fetched, and since it was tried last; a known key and an unknown one.
+    for (fetched, tried, known, unknown, usable) in [
+        (None, None, true, true, false),
+        (None, Some(5), false, false, false),
+        (None, Some(10), true, true, false),
+        (Some(5), Some(5), false, false, true),
+        (Some(299), Some(299), false, false, true),
+        (Some(300), Some(300), false, true, true),
+        (Some(1000), Some(1000), true, true, true),
+        (Some(1000), Some(5), false, false, true),
+        (Some(2000), Some(5), false, false, false),
+    ] {
+        let key = IssuedKey { id: "known".to_owned(), algorithm: None, key: Key::P256(point.to_vec()) };
+        let kept = Kept { keys: [key].into(), fetched: ago(fetched), tried: ago(tried) };
+        let asked = ["known", "unknown"].map(|id| kept.is_to_be_fetched(&upkeep, id, now));
+        assert_eq!((asked, !kept.usable(&upkeep, now).is_empty()), ([known, unknown], usable), "{fetched:?} {tried:?}");
+    }
+}
+
+#[test]
+fn settings_that_cannot_be_meant() {
+    let settings = |issuers: &[&str], audiences: &[&str]| OpenIdSettings {
+        issuers: issuers.iter().map(|name| (*name).to_owned()).collect(),
+        audiences: audiences.iter().map(|name| (*name).to_owned()).collect(),
+        ..Default::default()
+    };
+    for (settings, expected) in [
+        (settings(&[], &["us"]), "openIDAllowedTokenIssuers is needed by AuthenticationProviderOpenID"),
+        (settings(&["https://a"], &[]), "openIDAllowedAudiences is needed by AuthenticationProviderOpenID"),
+        (settings(&["http://a"], &["us"]), "openIDAllowedTokenIssuers: the issuer http://a is not asked over https"),
+    ] {
+        assert_eq!(OpenId::new(&settings).err().unwrap().to_string(), expected);
+    }
+}
+
+#[test]
+fn keys_come_as_safely_as_the_word_of_where_they_are() {
+    for (issuer, keys, is_followed) in
+        [("https://a", "https://b", true), ("https://a", "http://a", false), ("http://a", "http://a", true)]
+    {
+        let about = About { issuer: issuer.to_owned(), jwks_uri: keys.to_owned() };
+        assert_eq!(about.place_of_keys(issuer).is_ok(), is_followed, "{issuer} {keys}");
+    }
+}

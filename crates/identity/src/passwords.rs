@@ -1,0 +1,158 @@
+//! Users with passwords, in a list as `htpasswd` writes it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+
+use ring::hmac;
+use tokio::sync::{Mutex, Semaphore};
+use tracing::warn;
+
+use crate::hashes::Hash;
+use crate::{BadSettings, Identity, Refused, source};
+
+/// Hashing takes as long as the password is.
+const MAX_PASSWORD: usize = 1024;
+
+/// Each holds a connection, of which others need some.
+const MAX_WAITING: usize = 256;
+
+const KEY: &str = "basicAuthConf";
+
+pub(crate) struct Passwords {
+    users: HashMap<String, User>,
+    /// Compared with where there is no user, so that the time of the answer does not tell who exists.
+    decoy: Option<Hash>,
+    /// One hash at a time: those who guess get one core at most, and never a thread that serves others.
+    turn: Arc<Mutex<()>>,
+    waiting: Semaphore,
+}
+
+struct User {
+    hash: Hash,
+    /// A quick hash of the credentials that were right: who comes with them again does not wait behind those who guess.
+    proven: OnceLock<hmac::Tag>,
+    /// Of the quick hash: the text of the slow one, with its salt.
+    key: hmac::Key,
+}
+
+impl Passwords {
+    /// `value`: as `basicAuthConf` has it.
+    pub(crate) fn new(value: &str) -> Result<Self, BadSettings> {
+        if value.trim().is_empty() {
+            return Err(BadSettings::Missing { key: KEY, provider: "AuthenticationProviderBasic" });
+        }
+        let bytes = source::read(value).map_err(|source| BadSettings::Source { key: KEY, source })?;
+        let wrong = |why: String| BadSettings::Value { key: KEY, why };
+        let text = String::from_utf8(bytes).map_err(|_| wrong("not a list of users in UTF-8".to_owned()))?;
+        let text = text.trim_start_matches('\u{feff}');
+        let (mut users, mut decoy) = (HashMap::new(), None);
+        for (at, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'))
+        {
+            let (user, hash) = line
+                .split_once(':')
+                .filter(|(user, _)| !user.is_empty())
+                .ok_or_else(|| wrong(format!("line {} is not `USER:HASH`, as htpasswd writes it", at + 1)))?;
+            let key = hmac::Key::new(hmac::HMAC_SHA256, hash.as_bytes());
+            let Some(hash) = Hash::parse(hash.trim_end().trim_end_matches(':')) else {
+                warn!(user, "this user cannot log in: the password is not hashed as htpasswd does it");
+                users.remove(user);
+                continue;
+            };
+            decoy.get_or_insert_with(|| hash.clone());
+            users.insert(user.to_owned(), User { hash, proven: OnceLock::new(), key });
+        }
+        if users.is_empty() {
+            warn!("nobody can log in with a password: {KEY} has no line `USER:HASH` as htpasswd writes it");
+        }
+        Ok(Self { users, decoy, turn: Arc::default(), waiting: Semaphore::new(MAX_WAITING) })
+    }
+
+    /// `credentials`: `user:password`.
+    pub(crate) async fn check(&self, credentials: &[u8]) -> Result<Identity, Refused> {
+        let at = credentials.iter().position(|byte| *byte == b':');
+        let (user, password) = at.map(|at| (&credentials[..at], &credentials[at + 1..])).unwrap_or_default();
+        let user = std::str::from_utf8(user).unwrap_or_default();
+        if user.is_empty() || password.is_empty() || password.len() > MAX_PASSWORD {
+            return Err(Refused::new("the credentials are not `user:password`"));
+        }
+        let known = self.users.get(user);
+        let is_proven = || known.is_some_and(|known| known.has_proven(password));
+        if is_proven() {
+            return Ok(Identity::lasting(user));
+        }
+        let _waiting = self.waiting.try_acquire().map_err(|_| Refused::new("too many passwords wait to be checked"))?;
+        let turn = self.turn.clone().lock_owned().await;
+        if is_proven() {
+            return Ok(Identity::lasting(user));
+        }
+        let (hash, given) = (known.map(|known| &known.hash).or(self.decoy.as_ref()).cloned(), password.to_vec());
+        let is_equal = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            hash.is_some_and(|hash| hash.is_of(&given))
+        });
+        let (Ok(true), Some(known)) = (is_equal.await, known) else {
+            return Err(Refused::new("unknown user or wrong password"));
+        };
+        known.proven.get_or_init(|| hmac::sign(&known.key, password));
+        Ok(Identity::lasting(user))
+    }
+}
+
+impl User {
+    fn has_proven(&self, password: &[u8]) -> bool {
+        self.proven.get().is_some_and(|tag| hmac::verify(&self.key, password, tag.as_ref()).is_ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIST: &str = "# from htpasswd\nold:abNANd1rDfiNc\r\nnew:$apr1$saltsalt$LrttParrLPdxvgutaSXWJ0\n\nsha:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\nplain:secret\n";
+
+    #[tokio::test]
+    async fn who_knows_a_password() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("users");
+        std::fs::write(&file, LIST).unwrap();
+        let passwords = Passwords::new(file.to_str().unwrap()).unwrap();
+        let (unknown, malformed) = ("unknown user or wrong password", "the credentials are not `user:password`");
+        let long = format!("new:{}", "x".repeat(MAX_PASSWORD + 1));
+        for (credentials, expected) in [
+            ("old:secret", Ok("old")),
+            ("new:secret", Ok("new")),
+            ("new:Secret", Err(unknown)),
+            ("new:secret:", Err(unknown)),
+            ("old:x", Err(unknown)),
+            ("sha:secret", Ok("sha")),
+            ("plain:secret", Err(unknown)),
+            ("other:secret", Err(unknown)),
+            ("", Err(malformed)),
+            ("new", Err(malformed)),
+            ("new:", Err(malformed)),
+            (":secret", Err(malformed)),
+            (&long, Err(malformed)),
+        ] {
+            let found = passwords.check(credentials.as_bytes()).await;
+            let found = found.map(|identity| identity.role.to_string()).map_err(|refused| refused.to_string());
+            assert_eq!(found, expected.map(str::to_owned).map_err(str::to_owned), "{credentials}");
+        }
+        assert!(passwords.check(&[0xff, b':', b'x']).await.is_err());
+
+        let _guessing = passwords.waiting.acquire_many(MAX_WAITING as u32).await.unwrap();
+        passwords.check(b"new:secret").await.unwrap();
+        assert_eq!(passwords.check(b"new:x").await.unwrap_err().to_string(), "too many passwords wait to be checked");
+    }
+
+    #[test]
+    fn lists_that_cannot_be_meant() {
+        for (value, expected) in [
+            ("", "basicAuthConf is needed by AuthenticationProviderBasic"),
+            ("data:,user", "basicAuthConf: line 1 is not `USER:HASH`, as htpasswd writes it"),
+            ("data:,a:b\n:b", "basicAuthConf: line 2 is not `USER:HASH`, as htpasswd writes it"),
+            ("/nowhere/users!", "cannot read basicAuthConf"),
+        ] {
+            assert_eq!(Passwords::new(value).err().unwrap().to_string(), expected);
+        }
+    }
+}

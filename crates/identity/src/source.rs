@@ -1,0 +1,125 @@
+//! Where keys and lists of users come from: a file, or the configuration itself.
+
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::alphabet;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+
+/// With and without `=` at the end: people copy both.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+
+/// A value that leads to nothing. It may be a secret, so only names of files are told.
+#[derive(Debug, thiserror::Error)]
+pub enum BadSource {
+    #[error("cannot read the file {}", path.display())]
+    File { path: PathBuf, source: std::io::Error },
+    #[error("the value is neither the path of a file that exists, nor base64 text, `file://…` or `data:;base64,…`")]
+    Neither,
+    #[error("there is no such file; if the value is base64 text, put `data:;base64,` before it")]
+    NoFile,
+    #[error("what follows `data:` has no comma, or is no base64 text")]
+    Data,
+}
+
+/// Reads what `value` stands for, in the order in which the original tries: `file:` and `data:` addresses, the path of a file, and
+/// base64 text.
+pub(crate) fn read(value: &str) -> Result<Vec<u8>, BadSource> {
+    let value = value.trim();
+    if let Some(rest) = value.strip_prefix("data:") {
+        let (form, data) = rest.split_once(',').ok_or(BadSource::Data)?;
+        let is_base64 = form.split(';').skip(1).any(|part| part == "base64");
+        return if is_base64 { decode(data).ok_or(BadSource::Data) } else { Ok(data.as_bytes().to_vec()) };
+    }
+    if let Some(rest) = value.strip_prefix("file:") {
+        return read_file(&unescaped(rest.strip_prefix("//").unwrap_or(rest)));
+    }
+    if Path::new(value).is_file() {
+        return read_file(Path::new(value));
+    }
+    if looks_like_path(value) {
+        return Err(BadSource::NoFile);
+    }
+    decode(value).ok_or(BadSource::Neither)
+}
+
+/// Many paths are base64 text, too: that of a volume which is not mounted would be a key that everybody knows.
+fn looks_like_path(value: &str) -> bool {
+    let has_capitals = value.contains(|char: char| char.is_ascii_uppercase());
+    !value.ends_with('=') && (value.starts_with('/') || value.contains('/') && !has_capitals)
+}
+
+pub(crate) fn decode(text: &str) -> Option<Vec<u8>> {
+    BASE64.decode(text.trim()).ok()
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>, BadSource> {
+    std::fs::read(path).map_err(|source| BadSource::File { path: path.to_owned(), source })
+}
+
+/// The path in an address: `%20` is a space.
+fn unescaped(text: &str) -> PathBuf {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let [first, tail @ ..] = rest {
+        let code = tail.get(..2).filter(|_| *first == b'%').and_then(|code| std::str::from_utf8(code).ok());
+        match code.and_then(|code| u8::from_str_radix(code, 16).ok()) {
+            Some(byte) => {
+                bytes.push(byte);
+                rest = &tail[2..];
+            }
+            None => {
+                bytes.push(*first);
+                rest = tail;
+            }
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_lead_where_the_original_finds_them() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a key");
+        std::fs::write(&path, [1, 2, 3]).unwrap();
+        let path = path.to_str().unwrap();
+        let escaped = path.replace(' ', "%20");
+        for (value, expected) in [
+            (path.to_owned(), Some(vec![1, 2, 3])),
+            (format!("file://{path}"), Some(vec![1, 2, 3])),
+            (format!("file://{escaped}"), Some(vec![1, 2, 3])),
+            (format!("file:{escaped}"), Some(vec![1, 2, 3])),
+            ("AQID".to_owned(), Some(vec![1, 2, 3])),
+            (" AQIDBA==\n".to_owned(), Some(vec![1, 2, 3, 4])),
+            ("AQIDBA".to_owned(), Some(vec![1, 2, 3, 4])),
+            ("data:;base64,AQID".to_owned(), Some(vec![1, 2, 3])),
+            ("data:text/plain;charset=utf-8;base64,AQID".to_owned(), Some(vec![1, 2, 3])),
+            // Without `;` it is a kind of data, not the way they are written.
+            ("data:base64,AQID".to_owned(), Some(b"AQID".to_vec())),
+            ("data:AQID".to_owned(), None),
+            ("data:;base64,?".to_owned(), None),
+            (format!("file://{path}x"), None),
+            ("/run/secrets/pulsar/authentication/secretKey".to_owned(), None),
+            ("my/secrets/pulsar/authentication/secret/keys".to_owned(), None),
+            ("/w==".to_owned(), Some(vec![255])),
+            ("AQ//".to_owned(), Some(vec![1, 15, 255])),
+            ("env:KEY".to_owned(), None),
+        ] {
+            assert_eq!(read(&value).ok(), expected, "{value}");
+        }
+    }
+
+    #[test]
+    fn errors_do_not_tell_the_value() {
+        for value in ["s€cret", "data:s€cret", "data:;base64,s€cret"] {
+            assert!(!read(value).unwrap_err().to_string().contains("s€cret"));
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Signed tokens (JSON Web Tokens): whose they are, and whether they hold.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::alphabet;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use crate::keys::{Key, Mismatch};
+use crate::{BadSettings, Identity, Refused, source};
+
+const BASE64URL: GeneralPurpose = GeneralPurpose::new(
+    &alphabet::URL_SAFE,
+    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+
+/// Settings of tokens, as they are written; an empty text is one that is not set.
+#[derive(Clone, Debug, Default)]
+pub struct TokenSettings {
+    /// `tokenSecretKey`; wins over the public key.
+    pub secret_key: String,
+    /// `tokenPublicKey`
+    pub public_key: String,
+    /// `tokenPublicAlg`; empty: as the key says.
+    pub public_algorithm: String,
+    /// `tokenAuthClaim`; empty: `sub`.
+    pub role_claim: String,
+    /// `tokenAudienceClaim`; empty: tokens are for everybody.
+    pub audience_claim: String,
+    /// `tokenAudience`
+    pub audience: String,
+    /// `tokenAllowedClockSkewSeconds`
+    pub clock_skew: Duration,
+}
+
+/// Tokens that one key has signed.
+pub(crate) struct Tokens {
+    key: Key,
+    claims: Claims,
+}
+
+/// What a token must say, besides being signed.
+pub(crate) struct Claims {
+    pub(crate) role: String,
+    /// Claim and value.
+    pub(crate) audience: Option<(String, Vec<String>)>,
+    pub(crate) clock_skew: Duration,
+}
+
+impl Tokens {
+    pub(crate) fn new(settings: &TokenSettings) -> Result<Self, BadSettings> {
+        let key = if !settings.secret_key.trim().is_empty() {
+            let key = "tokenSecretKey";
+            let bytes = source::read(&settings.secret_key).map_err(|source| BadSettings::Source { key, source })?;
+            Key::secret(bytes).map_err(|why| BadSettings::Value { key, why })?
+        } else if !settings.public_key.trim().is_empty() {
+            let name = "tokenPublicKey";
+            let bytes =
+                source::read(&settings.public_key).map_err(|source| BadSettings::Source { key: name, source })?;
+            let key = Key::public(&bytes).map_err(|why| BadSettings::Value { key: name, why })?;
+            let algorithm = settings.public_algorithm.trim();
+            if !algorithm.is_empty() && !key.is_for(algorithm) {
+                let why = format!("`{algorithm}` is not for the key in tokenPublicKey");
+                return Err(BadSettings::Value { key: "tokenPublicAlg", why });
+            }
+            key
+        } else {
+            return Err(BadSettings::Missing {
+                key: "tokenSecretKey or tokenPublicKey",
+                provider: "AuthenticationProviderToken",
+            });
+        };
+        let audience = match (settings.audience_claim.trim(), settings.audience.trim()) {
+            ("", "") => None,
+            ("", _) => return Err(BadSettings::Missing { key: "tokenAudienceClaim", provider: "tokenAudience" }),
+            (_, "") => {
+                return Err(BadSettings::Missing { key: "tokenAudience", provider: "tokenAudienceClaim" });
+            }
+            (claim, audience) => Some((claim.to_owned(), vec![audience.to_owned()])),
+        };
+        let role = match settings.role_claim.trim() {
+            "" => "sub".to_owned(),
+            claim => claim.to_owned(),
+        };
+        Ok(Self { key, claims: Claims { role, audience, clock_skew: settings.clock_skew } })
+    }
+
+    pub(crate) fn check(&self, token: &[u8], now: SystemTime) -> Result<Identity, Refused> {
+        let token = Token::parse(token)?;
+        token.verify(&self.key)?;
+        self.claims.check(&token.claims()?, now)
+    }
+}
+
+/// A token whose parts are told apart; nothing in it is proved yet.
+pub(crate) struct Token<'a> {
+    header: Header,
+    /// Header and claims, as they were signed.
+    signed: &'a str,
+    claims: &'a str,
+    signature: Vec<u8>,
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+    /// Which key of several.
+    #[serde(default)]
+    kid: Option<String>,
+    /// Extensions that must be understood, and are not.
+    #[serde(default)]
+    crit: Option<serde::de::IgnoredAny>,
+    #[serde(default)]
+    zip: Option<serde::de::IgnoredAny>,
+}
+
+impl<'a> Token<'a> {
+    pub(crate) fn parse(token: &'a [u8]) -> Result<Self, Refused> {
+        // Tokens come out of files, with the end of a line.
+        let token = std::str::from_utf8(token).map_err(|_| Refused::new("the token is no text"))?.trim();
+        if token.is_empty() {
+            return Err(Refused::new("the token is empty"));
+        }
+        let cut = || Refused::new("the token does not have three parts");
+        let (signed, signature) = token.rsplit_once('.').ok_or_else(cut)?;
+        let (header, claims) = signed.split_once('.').ok_or_else(cut)?;
+        if claims.contains('.') {
+            return Err(cut());
+        }
+        if signature.is_empty() {
+            return Err(Refused::new("the token is not signed"));
+        }
+        let header: Header = decode(header)
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+            .ok_or_else(|| Refused::new("the token's header cannot be read"))?;
+        if header.crit.is_some() || header.zip.is_some() {
+            return Err(Refused::new("the token has extensions that are not supported"));
+        }
+        let signature = decode(signature).ok_or_else(|| Refused::new("the token's signature cannot be read"))?;
+        Ok(Self { header, signed, claims, signature })
+    }
+
+    pub(crate) fn key_id(&self) -> Option<&str> {
+        self.header.kid.as_deref()
+    }
+
+    /// Whether it says that it is; that it is so is said by [`Self::verify`].
+    pub(crate) fn is_signed_by(&self, algorithm: &str) -> bool {
+        self.header.alg.eq_ignore_ascii_case(algorithm)
+    }
+
+    pub(crate) fn verify(&self, key: &Key) -> Result<(), Refused> {
+        key.verify(&self.header.alg, self.signed.as_bytes(), &self.signature).map_err(|mismatch| {
+            Refused::new(match mismatch {
+                Mismatch::Algorithm => "the token's algorithm is not one of the key",
+                Mismatch::Weak => "the key is too short for the token's algorithm",
+                Mismatch::Signature => "the token is signed with another key, or was changed",
+            })
+        })
+    }
+
+    /// As they were written.
+    pub(crate) fn claims_text(&self) -> Option<Vec<u8>> {
+        decode(self.claims)
+    }
+
+    pub(crate) fn claims(&self) -> Result<Map<String, Value>, Refused> {
+        decode(self.claims)
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+            .ok_or_else(|| Refused::new("the token's claims cannot be read"))
+    }
+}
+
+/// A part of a token.
+pub(crate) fn decode(part: &str) -> Option<Vec<u8>> {
+    BASE64URL.decode(part).ok()
+}
+
+pub(crate) fn encode(part: &[u8]) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(part)
+}
+
+impl Claims {
+    /// `claims`: of a token whose signature holds.
+    pub(crate) fn check(&self, claims: &Map<String, Value>, now: SystemTime) -> Result<Identity, Refused> {
+        let expires = check_times(claims, self.clock_skew, now)?;
+        if let Some((claim, allowed)) = &self.audience {
+            let is_allowed = |value: &Value| value.as_str().is_some_and(|name| allowed.iter().any(|one| one == name));
+            let is_for_us = match claims.get(claim) {
+                Some(Value::Array(names)) => names.iter().any(is_allowed),
+                Some(name) => is_allowed(name),
+                None => false,
+            };
+            if !is_for_us {
+                return Err(Refused::new("the token is for another audience"));
+            }
+        }
+        let role = match claims.get(&self.role) {
+            Some(Value::Array(roles)) => roles.first(),
+            role => role,
+        };
+        match role.and_then(Value::as_str) {
+            Some(role) if !role.trim().is_empty() => Ok(Identity { role: role.into(), expires }),
+            _ => Err(Refused::new(format!("the token names no role in its claim `{}`", self.role))),
+        }
+    }
+}
+
+/// When the token ends, if it does and has not yet.
+pub(crate) fn check_times(
+    claims: &Map<String, Value>,
+    clock_skew: Duration,
+    now: SystemTime,
+) -> Result<Option<SystemTime>, Refused> {
+    let expires = time(claims, "exp")?.and_then(|end| end.checked_add(clock_skew));
+    if expires.is_some_and(|end| end <= now) {
+        return Err(Refused::new("the token has expired"));
+    }
+    let begins = time(claims, "nbf")?.map(|begin| begin.checked_sub(clock_skew).unwrap_or(UNIX_EPOCH));
+    if begins.is_some_and(|begin| begin > now) {
+        return Err(Refused::new("the token is not valid yet"));
+    }
+    Ok(expires)
+}
+
+/// A time in seconds. One that cannot be read refuses the token: it would hold for ever.
+fn time(claims: &Map<String, Value>, name: &str) -> Result<Option<SystemTime>, Refused> {
+    let seconds = match claims.get(name) {
+        None | Some(Value::Null) => return Ok(None),
+        Some(Value::String(text)) => text.parse().ok(),
+        Some(value) => value.as_f64(),
+    };
+    // Beyond that the clock ends, and with it the need to tell times apart.
+    let since = seconds.filter(|seconds| *seconds >= 0.0).map(|seconds| Duration::from_secs_f64(seconds.min(1e11)));
+    match since.and_then(|since| UNIX_EPOCH.checked_add(since)) {
+        Some(time) => Ok(Some(time)),
+        None => Err(Refused::new(format!("the token's claim `{name}` is no time"))),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,111 @@
+//! What acknowledgements with receipts cost: bytes in the cursor's ledger, and time of one core without the bookie's.
+//!
+//! `cargo run --release -p managed-ledger --example cursor_cost`. So many acknowledgements arrive while a commit is written; the first of them
+//! finds nothing in flight and goes alone, the others share an entry.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a tool for developers")]
+
+#[path = "../tests/world/mod.rs"]
+mod world;
+
+use std::time::{Duration, Instant};
+
+use bookkeeper_proto::AddDone;
+use managed_ledger::{
+    Ack, Effect, Effects, Event, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, Position,
+};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+use world::{Shell, World};
+
+const BACKLOG: u64 = 100_000;
+
+fn main() {
+    let rng = &mut StdRng::seed_from_u64(1);
+    let all: Vec<u64> = (1..=BACKLOG).collect();
+    let mut window = all.clone();
+    window.chunks_mut(1000).for_each(|window| window.shuffle(rng));
+    let mut any = all.clone();
+    any.shuffle(rng);
+    let sparse: Vec<u64> = (0..BACKLOG / 100).map(|hundred| hundred * 100 + rng.random_range(1..=100)).collect();
+    let second = |upto: usize| -> Vec<u64> { all.iter().copied().skip(1).step_by(2).take(upto).collect() };
+    println!("{:<44} | per commit | bytes/ack | us/ack", "acknowledged, of a backlog of 100 000");
+    for (what, order) in [
+        ("all, in order", all.clone()),
+        ("all, in any order within 1000", window),
+        ("every second of 2000", second(1000)),
+        ("every second of 20 000", second(10_000)),
+        ("every second", second(usize::MAX)),
+        ("one of a hundred", sparse),
+        ("half of them, in any order", any[..BACKLOG as usize / 2].to_vec()),
+    ] {
+        for per_commit in [1, 100] {
+            let (bytes, took) = cost(&order, per_commit);
+            let count = order.len() as f64;
+            println!(
+                "{what:<44} | {per_commit:>10} | {:>9.1} | {:>6.2}",
+                bytes as f64 / count,
+                took.as_secs_f64() * 1e6
+            );
+        }
+    }
+}
+
+/// All bytes, and the time for one in the middling commit: whatever else the machine does.
+fn cost(order: &[u64], per_commit: usize) -> (usize, Duration) {
+    let mut world = World::new(1, ManagedLedgerConfig::default());
+    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let new = NewCursor {
+        name: "s".to_owned(),
+        initial: InitialPosition::Earliest,
+        durable: true,
+        properties: vec![],
+        cursor_properties: vec![],
+    };
+    let mut out = Effects::new();
+    ml.create_cursor(world.now, new, 1, &mut out);
+    shell.take(&mut out);
+    for batch in 0..BACKLOG / 1000 {
+        (0..1000).for_each(|token| shell.add(&world, &mut ml, batch * 1000 + token, 1));
+        shell.settle(&mut world, &mut ml);
+    }
+    let id = ml.cursor_named("s").unwrap();
+    let positions: Vec<Position> = order.iter().map(|&n| ml.nth(n).unwrap()).collect();
+    let (mut bytes, mut times) = (0, Vec::new());
+    for group in positions.chunks(per_commit) {
+        let (begun, mut took) = (Instant::now(), Duration::ZERO);
+        for &position in group {
+            ml.ack(world.now, id, &Ack::Individual { position, remaining: vec![] }, Some(1), &mut out);
+        }
+        took += begun.elapsed();
+        bytes += until_durable(&world, &mut ml, &mut out, &mut took);
+        times.push(took);
+    }
+    times.sort_unstable();
+    (bytes, times[times.len() / 2] / per_commit as u32)
+}
+
+/// The bytes written until nothing is on its way; the managed ledger's own time is added to `took`.
+fn until_durable(world: &World, ml: &mut ManagedLedger, out: &mut Effects, took: &mut Duration) -> usize {
+    let mut bytes = 0;
+    while !out.is_empty() {
+        let mut events = Vec::new();
+        for effect in std::mem::take(out) {
+            match effect {
+                Effect::Append { op, .. } => {
+                    let written = op.bytes.to_bytes();
+                    bytes += written.len();
+                    let (ledger, entry, owner, seat) = (op.ledger, op.entry, op.owner, op.seat);
+                    events.push(Event::Appended(AddDone { ledger, entry, owner, seat, result: Ok(written) }));
+                }
+                Effect::Run(task) => events.push(Event::Finished(world::block_on(task.run(&world.context)))),
+                _ => {}
+            }
+        }
+        let begun = Instant::now();
+        events.into_iter().for_each(|event| ml.on_event(world.now, event, out));
+        *took += begun.elapsed();
+    }
+    bytes
+}

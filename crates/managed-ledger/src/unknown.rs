@@ -1,0 +1,238 @@
+//! What a newer broker wrote beside the fields that we know: kept byte for byte when the message is written again.
+//!
+//! The elements of a repeated field are told apart by their field 1, which is the id or the name in all of them.
+
+use std::collections::BTreeMap;
+
+use prost::encoding::{DecodeContext, WireType, decode_key, encode_key, encode_varint, skip_field};
+
+/// Which fields of a message we know.
+#[derive(Debug)]
+pub struct Shape {
+    /// They are numbered from 1 to this.
+    last: u32,
+    /// Those of them that are messages which outlive a change of the message around them.
+    inner: &'static [(u32, Shape)],
+}
+
+/// The number of our own fields, see [`formats`](crate::formats).
+const OURS: u32 = 48101;
+
+const PAIR: Shape = Shape { last: 2, inner: &[] };
+
+const DRIVER: Shape = Shape { last: 2, inner: &[(2, PAIR)] };
+
+const SEGMENT: Shape = Shape { last: 7, inner: &[(7, DRIVER)] };
+
+const OFFLOAD_CONTEXT: Shape = Shape { last: 7, inner: &[(6, DRIVER), (7, SEGMENT)] };
+
+const LEDGER_INFO: Shape = Shape { last: 5, inner: &[(5, OFFLOAD_CONTEXT)] };
+
+pub const MANAGED_LEDGER_INFO: Shape = Shape { last: 3, inner: &[(1, LEDGER_INFO), (2, PAIR), (3, PAIR)] };
+
+pub const MANAGED_CURSOR_INFO: Shape = Shape { last: 8, inner: &[(5, PAIR), (8, PAIR)] };
+
+pub const POSITION_INFO: Shape = Shape { last: 6, inner: &[(4, PAIR)] };
+
+impl Shape {
+    fn knows(&self, tag: u32) -> bool {
+        tag <= self.last || tag == OURS
+    }
+
+    fn inner(&self, tag: u32) -> Option<&Shape> {
+        self.inner.iter().find(|(of, _)| *of == tag).map(|(_, shape)| shape)
+    }
+
+    /// Of a message that could be decoded, the fields that we do not know, and of the messages in it those that have such
+    /// fields, with their id. Mostly nothing.
+    #[must_use]
+    pub fn unknown(&self, message: &[u8]) -> Vec<u8> {
+        let mut unknown = Vec::new();
+        for field in Fields(message) {
+            if !self.knows(field.tag) {
+                unknown.extend_from_slice(field.raw);
+            } else if let Some(inner) = self.inner(field.tag) {
+                let found = inner.unknown(field.value);
+                if !found.is_empty() {
+                    put_message(field.tag, &[field.id(), &found], &mut unknown);
+                }
+            }
+        }
+        unknown
+    }
+
+    /// Puts what [`Shape::unknown`] found back into a message written anew. Messages that are no longer in it take theirs
+    /// with them.
+    #[must_use]
+    pub fn with_unknown(&self, written: Vec<u8>, unknown: &[u8]) -> Vec<u8> {
+        if unknown.is_empty() {
+            return written;
+        }
+        let (known, unknown): (Vec<_>, Vec<_>) = Fields(unknown).partition(|field| self.knows(field.tag));
+        let known: BTreeMap<_, _> = known.into_iter().map(|field| ((field.tag, field.id()), field.value)).collect();
+        let mut whole = Vec::with_capacity(written.len() * 2);
+        for field in Fields(&written) {
+            match self.inner(field.tag).zip(known.get(&(field.tag, field.id()))) {
+                Some((inner, found)) => {
+                    let value = inner.with_unknown(field.value.to_vec(), &found[field.id().len()..]);
+                    put_message(field.tag, &[&value], &mut whole);
+                }
+                None => whole.extend_from_slice(field.raw),
+            }
+        }
+        unknown.iter().for_each(|field| whole.extend_from_slice(field.raw));
+        whole
+    }
+}
+
+fn put_message(tag: u32, parts: &[&[u8]], out: &mut Vec<u8>) {
+    encode_key(tag, WireType::LengthDelimited, out);
+    encode_varint(parts.iter().map(|part| part.len() as u64).sum(), out);
+    parts.iter().for_each(|part| out.extend_from_slice(part));
+}
+
+/// The fields of a message that could be decoded, in order.
+struct Fields<'a>(&'a [u8]);
+
+struct Field<'a> {
+    tag: u32,
+    /// With its key.
+    raw: &'a [u8],
+    /// Of a message, string or bytes: what is in it. Else nothing.
+    value: &'a [u8],
+}
+
+impl<'a> Field<'a> {
+    /// Of the message in it: what tells it from its neighbours.
+    fn id(&self) -> &'a [u8] {
+        Fields(self.value).next().filter(|field| field.tag == 1).map_or(&[], |field| field.raw)
+    }
+}
+
+impl<'a> Iterator for Fields<'a> {
+    type Item = Field<'a>;
+
+    fn next(&mut self) -> Option<Field<'a>> {
+        let all = self.0;
+        let (tag, wire_type) = decode_key(&mut self.0).ok()?;
+        let mut value = self.0;
+        skip_field(wire_type, tag, &mut self.0, DecodeContext::default()).ok()?;
+        let raw = &all[..all.len() - self.0.len()];
+        if wire_type == WireType::LengthDelimited {
+            let len = prost::encoding::decode_varint(&mut value).ok()? as usize;
+            value = &value[..len];
+        } else {
+            value = &[];
+        }
+        Some(Field { tag, raw, value })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use prost::Message;
+
+    use super::*;
+    use crate::formats::*;
+
+    /// A known field refuses a wire type that none of ours has; an unknown one is skipped.
+    fn knows<M: Message + Default>(tag: u32) -> bool {
+        let mut value = &[0; 4][..];
+        M::default().merge_field(tag, WireType::ThirtyTwoBit, &mut value, DecodeContext::default()).is_err()
+    }
+
+    #[test]
+    fn shapes_are_those_of_the_messages() {
+        for (name, shape, knows) in [
+            ("ManagedLedgerInfo", &MANAGED_LEDGER_INFO, knows::<ManagedLedgerInfo> as fn(u32) -> bool),
+            ("LedgerInfo", &LEDGER_INFO, knows::<LedgerInfo>),
+            ("OffloadContext", &OFFLOAD_CONTEXT, knows::<OffloadContext>),
+            ("OffloadSegment", &SEGMENT, knows::<OffloadSegment>),
+            ("OffloadDriverMetadata", &DRIVER, knows::<OffloadDriverMetadata>),
+            ("KeyValue", &PAIR, knows::<KeyValue>),
+            ("NestedPositionInfo", &PAIR, knows::<NestedPositionInfo>),
+            ("LongProperty", &PAIR, knows::<LongProperty>),
+            ("StringProperty", &PAIR, knows::<StringProperty>),
+            ("ManagedCursorInfo", &MANAGED_CURSOR_INFO, knows::<ManagedCursorInfo>),
+            ("PositionInfo", &POSITION_INFO, knows::<PositionInfo>),
+        ] {
+            for tag in 1..40 {
+                assert_eq!(shape.knows(tag), knows(tag), "field {tag} of {name}");
+            }
+        }
+        assert!(knows::<ManagedCursorInfo>(OURS) && knows::<PositionInfo>(OURS));
+    }
+
+    /// Some field that no shape knows, of any wire type.
+    fn stranger() -> impl Strategy<Value = Vec<u8>> {
+        let tag = prop_oneof![9..40u32, 50_000..50_010u32, Just((1 << 29) - 1)];
+        (tag, 0..4, prop::collection::vec(any::<u8>(), 0..9), any::<u64>()).prop_map(|(tag, kind, bytes, number)| {
+            let mut field = Vec::new();
+            match kind {
+                0 => prost::encoding::bytes::encode(tag, &bytes, &mut field),
+                1 => prost::encoding::uint64::encode(tag, &number, &mut field),
+                2 => prost::encoding::fixed32::encode(tag, &(number as u32), &mut field),
+                _ => {
+                    encode_key(tag, WireType::StartGroup, &mut field);
+                    prost::encoding::fixed64::encode(1, &number, &mut field);
+                    encode_key(tag, WireType::EndGroup, &mut field);
+                }
+            }
+            field
+        })
+    }
+
+    fn ledger(id: i64, stranger: &[u8], of_context: &[u8]) -> Vec<u8> {
+        let info = LedgerInfo { ledger_id: id, entries: Some(id * 7), ..LedgerInfo::default() };
+        let context = OffloadContext { uid_msb: Some(-id), ..OffloadContext::default() };
+        let mut bytes = info.encode_to_vec();
+        put_message(5, &[&context.encode_to_vec(), of_context], &mut bytes);
+        [&bytes, stranger].concat()
+    }
+
+    proptest! {
+        #[test]
+        fn everything_unknown_comes_back_where_it_was(strangers in prop::collection::vec(stranger(), 10)) {
+            let mut node = Vec::new();
+            for id in 1..=3 {
+                put_message(1, &[&ledger(id, &strangers[id as usize], &strangers[id as usize + 3])], &mut node);
+            }
+            put_message(3, &[&KeyValue { key: "k".into(), value: "v".into() }.encode_to_vec(), &strangers[7]], &mut node);
+            node.extend_from_slice(&strangers[0]);
+            let unknown = MANAGED_LEDGER_INFO.unknown(&node);
+            // The same again: the same bytes.
+            let info = ManagedLedgerInfo::decode(&node[..]).unwrap();
+            let again = MANAGED_LEDGER_INFO.with_unknown(info.encode_to_vec(), &unknown);
+            prop_assert_eq!(&again, &node);
+            // Without the first ledger, with another value, and with one more ledger.
+            let mut changed = info;
+            changed.ledger_info.remove(0);
+            changed.properties[0].value = "other".into();
+            changed.ledger_info.push(LedgerInfo { ledger_id: 9, ..LedgerInfo::default() });
+            let mut expected = Vec::new();
+            for id in 2..=3 {
+                put_message(1, &[&ledger(id, &strangers[id as usize], &strangers[id as usize + 3])], &mut expected);
+            }
+            put_message(1, &[&[8, 9]], &mut expected);
+            put_message(3, &[&KeyValue { key: "k".into(), value: "other".into() }.encode_to_vec(), &strangers[7]], &mut expected);
+            expected.extend_from_slice(&strangers[0]);
+            prop_assert_eq!(MANAGED_LEDGER_INFO.with_unknown(changed.encode_to_vec(), &unknown), expected);
+        }
+
+        #[test]
+        fn any_bytes_are_survived(bytes in prop::collection::vec(any::<u8>(), 0..200), written in prop::collection::vec(any::<u8>(), 0..200)) {
+            let unknown = MANAGED_LEDGER_INFO.unknown(&bytes);
+            prop_assert!(MANAGED_LEDGER_INFO.with_unknown(written, &unknown).len() <= 10_000);
+        }
+    }
+
+    #[test]
+    fn what_is_known_leaves_nothing() {
+        let info = ManagedLedgerInfo {
+            ledger_info: vec![LedgerInfo { ledger_id: 5, ..Default::default() }],
+            ..Default::default()
+        };
+        assert_eq!(MANAGED_LEDGER_INFO.unknown(&info.encode_to_vec()), Vec::<u8>::new());
+    }
+}

@@ -1,0 +1,46 @@
+//! The way to etcd over TLS.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use hyper_util::rt::TokioIo;
+use tls::tokio_rustls::client::TlsStream;
+use tls::{ClientSettings, ClientTls, TlsError};
+use tokio::net::TcpStream;
+use tonic::codegen::http::Uri;
+
+use super::config::Config;
+use crate::secured::dial;
+
+/// `host:port` of several servers that are as good as one another.
+pub(super) struct Way {
+    servers: Vec<String>,
+    tls: ClientTls,
+    authority: Option<String>,
+    /// With whom the next connection begins: one that does not answer must not keep others from being tried.
+    next: AtomicUsize,
+}
+
+impl Way {
+    pub(super) fn new(servers: Vec<String>, config: &Config) -> Result<Arc<Way>, TlsError> {
+        // Nothing else is spoken there.
+        let settings = ClientSettings { protocols: vec![b"h2".to_vec()], ..config.tls.clone() };
+        let (tls, authority) = (ClientTls::new(settings)?, config.authority.clone());
+        Ok(Arc::new(Way { servers, tls, authority, next: AtomicUsize::new(0) }))
+    }
+
+    /// A connection to whoever answers; the address that is asked for is one of them.
+    pub(super) async fn connect(self: Arc<Self>, _: Uri) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+        let first = self.next.fetch_add(1, Relaxed);
+        let mut failure = io::Error::from(io::ErrorKind::NotConnected);
+        for at in 0..self.servers.len() {
+            let server = &self.servers[first.wrapping_add(at) % self.servers.len()];
+            match dial(&self.tls, server, self.authority.as_deref()).await {
+                Ok(stream) => return Ok(TokioIo::new(stream)),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+}

@@ -1,0 +1,76 @@
+//! What the ways into secured stores have in common: the file that describes them, passwords, TLS.
+
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use tls::ClientTls;
+use tls::rustls::pki_types::ServerName;
+use tls::tokio_rustls::client::TlsStream;
+use tokio::net::TcpStream;
+
+/// Why a file about the way into a store cannot be used. Holds none of its values: they may be secrets.
+#[derive(Debug, thiserror::Error)]
+pub enum BadConfig {
+    #[error("cannot read `{}`", .path.display())]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error("cannot use `{}`: {why}", .path.display())]
+    Wrong { path: PathBuf, why: String },
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Login {
+    pub(crate) user: String,
+    pub(crate) password: String,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:****", self.user)
+    }
+}
+
+pub(crate) fn read<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> Result<T, BadConfig> {
+    let bytes = std::fs::read(path).map_err(|source| BadConfig::Unreadable { path: path.to_owned(), source })?;
+    parse(&bytes).map_err(|why| BadConfig::Wrong { path: path.to_owned(), why })
+}
+
+/// `server`: `host:port`. `authority`: the name that its certificate is for, if that is not the host.
+pub(crate) async fn dial(tls: &ClientTls, server: &str, authority: Option<&str>) -> io::Result<TlsStream<TcpStream>> {
+    let host = server.rsplit_once(':').map_or(server, |(host, _)| host).trim_matches(['[', ']']);
+    let name = ServerName::try_from(authority.unwrap_or(host).to_owned()).map_err(io::Error::other)?;
+    let socket = TcpStream::connect(server).await?;
+    socket.set_nodelay(true)?;
+    tls.connector().connect(name, socket).await
+}
+
+/// For fuzzing: what is wrong with the bytes as each kind of file.
+#[doc(hidden)]
+pub fn refusals(bytes: &[u8]) -> Vec<String> {
+    let all = crate::zookeeper::config::refusals(bytes).into_iter().chain([crate::etcd::config::refusal(bytes)]);
+    all.flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::refusals;
+
+    #[test]
+    fn no_refusal_of_a_damaged_file_shows_its_password() {
+        let mut random = SmallRng::seed_from_u64(1);
+        for file in [
+            "useTls: true\nuser: 'a'\npassword: \"hush\" # ö\n",
+            "zookeeper.client.secure=true\nzookeeper.digest=a:hush\n",
+            "Client { /* ö */ Module required username=a password=\"hush\"; };",
+        ] {
+            for _ in 0..2000 {
+                let mut bytes = file.as_bytes().to_vec();
+                bytes[random.random_range(0..file.len())] = random.random();
+                let said = refusals(&bytes).concat();
+                assert!(!said.is_empty() && !said.contains("hush"), "{said}");
+            }
+        }
+    }
+}

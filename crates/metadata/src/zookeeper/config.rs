@@ -1,0 +1,235 @@
+//! How a secured ZooKeeper is reached: the properties of its client for Java, and the JAAS file that they may name.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use tls::{ClientSettings, Identity, Speaking};
+
+use crate::secured::{self, BadConfig, Login};
+
+#[derive(Debug, Default)]
+pub(super) struct Config {
+    pub(super) tls: Option<ClientSettings>,
+    /// For the scheme `digest`.
+    pub(super) digest: Option<Login>,
+    /// For SASL, with DIGEST-MD5.
+    pub(super) sasl: Option<Login>,
+    pub(super) private_nodes: bool,
+}
+
+/// A section of a JAAS file.
+#[derive(Debug)]
+struct Jaas {
+    path: PathBuf,
+    section: String,
+}
+
+/// Those that nobody has asked for yet.
+struct Keys(BTreeMap<String, String>);
+
+const MAKE_PEM: &str = "key stores are not read, only PEM that is not encrypted. Make it with `keytool -importkeystore -srckeystore STORE.jks \
+                        -destkeystore STORE.p12 -deststoretype PKCS12` (unless it is of that type) and `openssl pkcs12 -in STORE.p12 -nodes \
+                        -out STORE.pem`";
+
+impl Config {
+    pub(super) fn read(path: &Path) -> Result<Config, BadConfig> {
+        let (config, jaas) = secured::read(path, parse)?;
+        let sasl = jaas.map(|jaas| secured::read(&jaas.path, |bytes| login(&properties::text(bytes), &jaas.section)));
+        Ok(Config { sasl: sasl.transpose()?, ..config })
+    }
+
+    /// Whether servers learn who we are.
+    pub(super) fn is_somebody(&self) -> bool {
+        self.digest.is_some() || self.sasl.is_some() || self.tls.as_ref().is_some_and(|tls| tls.identity.is_some())
+    }
+}
+
+/// As the client's properties, and as a JAAS file.
+pub(crate) fn refusals(bytes: &[u8]) -> [Option<String>; 2] {
+    [parse(bytes).err(), login(&properties::text(bytes), "Client").err()]
+}
+
+fn parse(bytes: &[u8]) -> Result<(Config, Option<Jaas>), String> {
+    let pairs = properties::parse(bytes).map_err(|line| format!("line {line} is not `key=value`"))?;
+    let mut keys = Keys(pairs.into_iter().collect());
+    keys.0.retain(|_, value| !value.trim().is_empty());
+    let tls = match keys.switch("zookeeper.client.secure")? {
+        Some(true) => Some(keys.tls()?),
+        Some(false) => {
+            keys.0.retain(|key, _| !key.starts_with("zookeeper.ssl."));
+            None
+        }
+        None if keys.0.keys().any(|key| key.starts_with("zookeeper.ssl.")) => {
+            return Err("it has keys for TLS: set zookeeper.client.secure to true or to false".into());
+        }
+        None => None,
+    };
+    let digest = keys.take("zookeeper.digest").map(|both| match both.split_once(':') {
+        Some((user, password)) => Ok(Login { user: user.to_owned(), password: password.to_owned() }),
+        None => Err("zookeeper.digest is not `USER:PASSWORD`"),
+    });
+    let section = keys.take("zookeeper.sasl.clientconfig").unwrap_or_else(|| "Client".to_owned());
+    let jaas = match (keys.switch("zookeeper.sasl.client")?, keys.take("java.security.auth.login.config")) {
+        (Some(true), None) => return Err("zookeeper.sasl.client needs java.security.auth.login.config=FILE".into()),
+        (Some(false), _) | (None, None) => None,
+        (_, Some(path)) => Some(Jaas { path: path.into(), section }),
+    };
+    let private_nodes = keys.switch("zkEnableSecurity")? == Some(true);
+    // Which library of Java does TLS.
+    keys.take("zookeeper.clientCnxnSocket");
+    for (key, value) in &keys.0 {
+        let name = key.to_lowercase();
+        let protects = ["ssl", "sasl", "secur", "digest", "principal"].iter().any(|part| name.contains(part));
+        if protects && !value.trim().eq_ignore_ascii_case("false") {
+            return Err(format!("nothing here acts on {key}, which is meant to protect: to do without, take it away"));
+        }
+        tracing::warn!(key, "this key of ZooKeeper's client has no effect here");
+    }
+    Ok((Config { tls, digest: digest.transpose()?, sasl: None, private_nodes }, jaas))
+}
+
+impl Keys {
+    fn take(&mut self, key: &str) -> Option<String> {
+        self.0.remove(key).map(|value| value.trim().to_owned())
+    }
+
+    fn switch(&mut self, key: &str) -> Result<Option<bool>, String> {
+        let value = self.take(key).map(|value| value.to_lowercase().parse());
+        value.transpose().map_err(|_| format!("{key} is neither true nor false"))
+    }
+
+    fn tls(&mut self) -> Result<ClientSettings, String> {
+        let versions = self.take("zookeeper.ssl.enabledProtocols").or(self.take("zookeeper.ssl.protocol"));
+        let ciphers = self.take("zookeeper.ssl.ciphersuites");
+        let speaking = Speaking::parse(&versions.unwrap_or_default(), &ciphers.unwrap_or_default());
+        Ok(ClientSettings {
+            trusted: self.store("trustStore")?,
+            identity: self.store("keyStore")?.map(|both| Identity { certificates: both.clone(), key: both }),
+            checks_host: self.switch("zookeeper.ssl.hostnameVerification")?.unwrap_or(true),
+            speaking: speaking.map_err(|error| error.to_string())?,
+            ..ClientSettings::default()
+        })
+    }
+
+    fn store(&mut self, name: &str) -> Result<Option<PathBuf>, String> {
+        let [location, kind, password] =
+            ["location", "type", "password"].map(|part| self.take(&format!("zookeeper.ssl.{name}.{part}")));
+        let is_pem = match (kind, &location) {
+            (Some(kind), _) => kind.eq_ignore_ascii_case("PEM"),
+            (None, Some(path)) => ![".jks", ".p12", ".bcfks"].iter().any(|ending| path.ends_with(ending)),
+            (None, None) => true,
+        };
+        if !is_pem || password.is_some() {
+            return Err(format!("zookeeper.ssl.{name}: {MAKE_PEM}"));
+        }
+        Ok(location.map(PathBuf::from))
+    }
+}
+
+/// Of `Client { …DigestLoginModule required username="…" password="…"; };`.
+fn login(text: &str, section: &str) -> Result<Login, String> {
+    let tokens = tokens(text).ok_or("a quote or a comment has no end")?;
+    let start =
+        tokens.windows(2).position(|two| matches!(two, [Token::Word(name), Token::Sign('{')] if name == section));
+    let inside = &tokens[start.ok_or_else(|| format!("it has no section `{section}`"))? + 2..];
+    let module = inside.split(|token| matches!(token, Token::Sign(';' | '}'))).next().unwrap_or_default();
+    let option = |wanted: &str| {
+        module.windows(3).find_map(|three| match three {
+            [Token::Word(name), Token::Sign('='), Token::Word(value)] if name == wanted => Some(value.clone()),
+            _ => None,
+        })
+    };
+    let login = option("username").zip(option("password")).map(|(user, password)| Login { user, password });
+    login.ok_or_else(|| {
+        format!("section `{section}` lacks username or password: DigestLoginModule is supported, Kerberos is not")
+    })
+}
+
+enum Token {
+    Word(String),
+    Sign(char),
+}
+
+/// `None`: a quote or a comment has no end.
+fn tokens(text: &str) -> Option<Vec<Token>> {
+    const SIGNS: [char; 4] = ['{', '}', '=', ';'];
+    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
+    while let Some(first) = rest.chars().next() {
+        let behind = if rest.starts_with("//") {
+            rest.split_once('\n').map_or("", |(_, behind)| behind)
+        } else if let Some(comment) = rest.strip_prefix("/*") {
+            comment.split_once("*/")?.1
+        } else if SIGNS.contains(&first) {
+            tokens.push(Token::Sign(first));
+            &rest[1..]
+        } else if first == '"' {
+            let (mut word, mut chars) = (String::new(), rest[1..].chars());
+            loop {
+                match chars.next()? {
+                    '"' => break,
+                    '\\' => word.push(chars.next()?),
+                    char => word.push(char),
+                }
+            }
+            tokens.push(Token::Word(word));
+            chars.as_str()
+        } else {
+            let end = rest.find(|char: char| char.is_whitespace() || SIGNS.contains(&char)).unwrap_or(rest.len());
+            tokens.push(Token::Word(rest[..end].to_owned()));
+            &rest[end..]
+        };
+        rest = behind.trim_start();
+    }
+    Some(tokens)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_protects_is_done_or_refused() {
+        for (keys, expected) in [
+            ("", Ok(false)),
+            ("request.timeout=5", Ok(false)),
+            ("client.secure=True clientCnxnSocket=x ssl.keyStore.location=/k.pem ssl.crl=false", Ok(true)),
+            ("client.secure=false ssl.keyStore.location=/k.jks", Ok(false)),
+            ("ssl.trustStore.location=/ca.pem", Err("to true or to false")),
+            ("client.secure=yes", Err("neither true nor false")),
+            ("client.secured=true", Err("nothing here acts on zookeeper.client.secured")),
+            ("client.secure=true ssl.crl=true", Err("nothing here acts on zookeeper.ssl.crl")),
+            ("client.secure=true ssl.keyStore.location=/k.jks", Err("keytool")),
+            ("client.secure=true ssl.trustStore.type=PKCS12", Err("keytool")),
+            ("client.secure=true ssl.keyStore.password=hush", Err("not encrypted")),
+            ("client.secure=true ssl.protocol=TLSv1", Err("TLSv1.3")),
+            ("digest=hush", Err("USER:PASSWORD")),
+            ("sasl.client=true", Err("needs java.security.auth.login.config")),
+        ] {
+            let text: String = keys.split_whitespace().map(|key| format!("zookeeper.{key}\n")).collect();
+            match (parse(text.as_bytes()), expected) {
+                (Ok((config, _)), Ok(uses_tls)) => assert_eq!(config.tls.is_some(), uses_tls, "{keys}"),
+                (Err(why), Err(expected)) => assert!(why.contains(expected) && !why.contains("hush"), "{why}"),
+                (read, _) => panic!("{keys}: {read:?}"),
+            }
+        }
+    }
+
+    const JAAS: &str = r#"/* Client { x required username="no" password="no"; }; */
+        Server { org.apache.zookeeper.server.auth.DigestLoginModule required user_bö="x"; };
+        Kerberos { com.sun.security.auth.module.Krb5LoginModule required useKeyTab=true; };
+        Client{
+            org.apache.zookeeper.server.auth.DigestLoginModule required // username="no"
+            username = bö password="a;}//\"b";
+        };"#;
+
+    #[test]
+    fn logins_of_a_jaas_file() {
+        let expected = Login { user: "bö".into(), password: "a;}//\"b".into() };
+        assert_eq!(login(JAAS, "Client").as_ref(), Ok(&expected));
+        assert!(login(JAAS, "Kerberos").unwrap_err().contains("Kerberos is not"));
+        assert!(login(JAAS, "Other").unwrap_err().contains("no section `Other`"));
+        for (cut, _) in JAAS.char_indices() {
+            assert!(login(&JAAS[..cut], "Client").ok().is_none_or(|found| found == expected), "cut at {cut}");
+        }
+    }
+}

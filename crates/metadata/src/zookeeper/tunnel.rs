@@ -1,0 +1,134 @@
+//! TLS to one ZooKeeper server, behind a port on loopback that the client library dials.
+//!
+//! The library takes no socket from outside, and its own TLS brings a second cryptographic library, in C, into every build. This way
+//! certificates are checked and renewed as everywhere else. Who gets through is believed for our certificate, so only sockets of our own
+//! user do, who can read its key anyway.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tls::ClientTls;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::secured::dial;
+
+const DIAL_WITHIN: Duration = Duration::from_secs(10);
+/// When the process has no descriptor left.
+const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// Takes connections until it is dropped. Those that it has last as long as their two ends, so that a session can still say goodbye.
+pub(super) struct Tunnel {
+    pub(super) entrance: SocketAddr,
+    far_end: Arc<FarEnd>,
+    accepting: JoinHandle<()>,
+}
+
+struct FarEnd {
+    server: String,
+    tls: ClientTls,
+    failure: Mutex<Option<String>>,
+}
+
+impl Tunnel {
+    pub(super) async fn to(server: &str, tls: ClientTls) -> io::Result<Tunnel> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let far_end = Arc::new(FarEnd { server: server.to_owned(), tls, failure: Mutex::new(None) });
+        let entrance = listener.local_addr()?;
+        Ok(Tunnel { entrance, accepting: tokio::spawn(accept(listener, far_end.clone())), far_end })
+    }
+
+    /// What went wrong with the last connection, of which the library only sees that it was closed.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.far_end.failure.lock().clone()
+    }
+}
+
+impl Drop for Tunnel {
+    fn drop(&mut self) {
+        self.accepting.abort();
+    }
+}
+
+async fn accept(listener: TcpListener, far_end: Arc<FarEnd>) {
+    loop {
+        let Ok((near, _)) = listener.accept().await else {
+            sleep(ACCEPT_AGAIN_AFTER).await;
+            continue;
+        };
+        // One at a time: strangers hold nothing but a place in the system's queue.
+        match check_is_ours(&near).await {
+            Ok(()) => drop(tokio::spawn(far_end.clone().carry(near))),
+            Err(error) => far_end.note(&error),
+        }
+    }
+}
+
+impl FarEnd {
+    async fn carry(self: Arc<Self>, mut near: TcpStream) {
+        let carried = async {
+            near.set_nodelay(true)?;
+            let mut far = timeout(DIAL_WITHIN, dial(&self.tls, &self.server, None)).await??;
+            let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), tokio::io::split(&mut far));
+            // Either end is the end of both: a server that is cut off would never close its half.
+            tokio::select! {
+                sent = tokio::io::copy(&mut from_near, &mut to_far) => sent,
+                received = tokio::io::copy(&mut from_far, &mut to_near) => received,
+            }
+        };
+        match carried.await {
+            Ok(_) => *self.failure.lock() = None,
+            Err(error) => self.note(&error),
+        }
+    }
+
+    fn note(&self, error: &io::Error) {
+        let failure = format!("TLS to {}: {error}", self.server);
+        if self.failure.lock().replace(failure.clone()) != Some(failure) {
+            tracing::info!(server = self.server, %error, "no connection to ZooKeeper over TLS");
+        }
+    }
+}
+
+async fn check_is_ours(near: &TcpStream) -> io::Result<()> {
+    let (here, there) = (near.local_addr()?, near.peer_addr()?);
+    let sockets = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/self/net/tcp")).await??;
+    match (owner(&sockets, here, there), owner(&sockets, there, here)) {
+        (Some(we), Some(they)) if we == they => Ok(()),
+        _ => Err(io::Error::other("a connection to the local end is not known to be of this user")),
+    }
+}
+
+/// The user of a socket in the system's table. One that is not established any more is shown as root's, whoever had it.
+fn owner(sockets: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
+    const ESTABLISHED: &str = "01";
+    let spelled = |address| match address {
+        SocketAddr::V4(v4) => Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(v4.ip().octets()), v4.port())),
+        SocketAddr::V6(_) => None,
+    };
+    let row = format!(": {} {} {ESTABLISHED} ", spelled(from)?, spelled(to)?);
+    // Behind the queues, the timer and the retransmissions.
+    sockets.split_once(&row)?.1.split_whitespace().nth(3)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn only_established_sockets_have_an_owner() {
+        let sockets = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
+            0: 0100007F:0001 0100007F:0002 01 00000000:00000000 00:00000000 00000000     0        0 4711 1\n\
+            1: 0100007F:0002 0100007F:0001 01 00000000:00000000 00:00000000 00000000  1000        0 4712 1\n\
+            2: 0100007F:0003 0100007F:0001 05 00000000:00000000 03:00001770 00000000     0        0 0 3\n";
+        let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        for (from, to, expected) in [(1, 2, Some("0")), (2, 1, Some("1000")), (3, 1, None), (4, 1, None)] {
+            assert_eq!(owner(sockets, at(from), at(to)), expected, "{from} to {to}");
+        }
+    }
+}

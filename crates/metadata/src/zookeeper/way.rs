@@ -1,0 +1,61 @@
+//! The way to the servers: in clear or over TLS, as whom, and for whom new nodes are.
+
+use std::time::Duration;
+
+use tls::ClientTls;
+use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, Error as ZkError, SaslOptions};
+
+use super::config::Config;
+use super::tunnel::Tunnel;
+use crate::secured::Login;
+use crate::{ConnectError, ConnectOptions};
+
+pub(super) struct Way {
+    /// The servers, or the entrances of the tunnels to them.
+    dialled: String,
+    tunnels: Vec<Tunnel>,
+    config: Config,
+}
+
+impl Way {
+    pub(super) async fn to(servers: &[String], options: &ConnectOptions) -> Result<Way, ConnectError> {
+        let mut config = options.config_path.as_deref().map(Config::read).transpose()?.unwrap_or_default();
+        config.private_nodes |= options.private_nodes;
+        if config.private_nodes && !config.is_somebody() {
+            return Err(ConnectError::Unprotected(
+                "zkEnableSecurity keeps nodes for whoever has made them, but ZooKeeper is not told who that is: name a login or a \
+                 certificate in the file of metadataStoreConfigPath",
+            ));
+        }
+        let Some(tls) = config.tls.clone().map(ClientTls::new).transpose()? else {
+            return Ok(Way { dialled: servers.join(","), tunnels: Vec::new(), config });
+        };
+        let mut tunnels = Vec::new();
+        for server in servers {
+            tunnels.push(Tunnel::to(server, tls.clone()).await.map_err(ConnectError::Loopback)?);
+        }
+        let entrances: Vec<String> = tunnels.iter().map(|tunnel| tunnel.entrance.to_string()).collect();
+        Ok(Way { dialled: entrances.join(","), tunnels, config })
+    }
+
+    /// One try with each server.
+    pub(super) async fn session(&self, timeout: Duration) -> Result<Client, ZkError> {
+        let mut connector = Client::connector().with_session_timeout(timeout).with_fail_eagerly();
+        if let Some(Login { user, password }) = &self.config.digest {
+            connector = connector.with_auth("digest", format!("{user}:{password}").as_bytes());
+        }
+        if let Some(Login { user, password }) = self.config.sasl.clone() {
+            connector = connector.with_sasl(SaslOptions::digest_md5(user, password));
+        }
+        connector.connect(&self.dialled).await
+    }
+
+    pub(super) fn new_node(&self, mode: CreateMode) -> CreateOptions<'static> {
+        mode.with_acls(if self.config.private_nodes { Acls::creator_all() } else { Acls::anyone_all() })
+    }
+
+    /// Why no server gave a session.
+    pub(super) fn obstacle(&self) -> String {
+        self.tunnels.iter().find_map(Tunnel::failure).unwrap_or_else(|| "no server can be reached".to_owned())
+    }
+}

@@ -1,0 +1,196 @@
+//! Servers that want TLS, certificates and passwords.
+
+use std::process::Command;
+
+use metadata::{ConnectError, Event, Expected};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+use super::*;
+
+/// `ca.pem` has signed `server.pem` and `client.pem`, each with its key; `others.pem` is another authority.
+struct Files(tempfile::TempDir);
+
+impl Files {
+    fn new() -> Files {
+        let files = Files(tempfile::tempdir().unwrap());
+        let authority = |name: &str| {
+            let mut params = CertificateParams::default();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.distinguished_name.push(DnType::CommonName, name);
+            let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+            files.write(name, &authority.pem());
+            authority
+        };
+        let (ours, _) = (authority("ca.pem"), authority("others.pem"));
+        for name in ["server.pem", "client.pem"] {
+            let key = KeyPair::generate().unwrap();
+            let params = CertificateParams::new(["127.0.0.1".to_owned(), "etcd0".to_owned()]).unwrap();
+            files.write(name, &(key.serialize_pem() + &params.signed_by(&key, &ours).unwrap().pem()));
+        }
+        files
+    }
+
+    /// `~` is the folder.
+    fn filled(&self, text: &str) -> String {
+        text.replace('~', self.0.path().to_str().unwrap())
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        std::fs::write(self.0.path().join(name), self.filled(text)).unwrap();
+    }
+
+    fn server(&self, kind: Kind, arguments: &str) -> Option<Server> {
+        Server::start_with(kind, &self.filled(arguments).split_whitespace().collect::<Vec<_>>())
+    }
+
+    async fn connect(
+        &self,
+        address: &Address,
+        config: &str,
+        seconds: u64,
+    ) -> Result<Arc<dyn MetadataStore>, ConnectError> {
+        self.write("config", config);
+        let options = ConnectOptions {
+            config_path: Some(self.0.path().join("config")),
+            connect_deadline: Duration::from_secs(seconds),
+            session_timeout: Duration::from_secs(20),
+            ..options()
+        };
+        within(connect(address, &options)).await
+    }
+
+    async fn gets_in(&self, address: &Address, config: &str) -> Arc<dyn MetadataStore> {
+        let store = self.connect(address, config, 30).await.unwrap_or_else(|error| panic!("{config}: {error}"));
+        within(works(&*store)).await;
+        store
+    }
+
+    /// At once, with these words.
+    async fn is_refused(&self, address: &Address, config: &str, expected: &str) {
+        let error = self.connect(address, config, 30).await.err().expect(config).to_string();
+        assert!(error.contains(expected), "{config}: {error}");
+    }
+
+    /// Returns why.
+    async fn reaches_nobody(&self, address: &Address, config: &str) -> String {
+        match self.connect(address, config, 2).await.err() {
+            Some(ConnectError::Unreachable { reason, .. }) => reason,
+            other => panic!("{config}: {other:?}"),
+        }
+    }
+}
+
+async fn works(store: &dyn MetadataStore) {
+    let (mut watch, large) = (store.watch("/a/b"), value(&"x".repeat(200_000)));
+    store.put("/a/b", large.clone(), Expected::Any).await.unwrap();
+    assert_eq!(store.get("/a/b").await.unwrap().unwrap().value, large);
+    while !matches!(watch.next().await.unwrap(), Event::Created { .. } | Event::Modified { .. } | Event::Resync) {}
+}
+
+#[test]
+fn etcd_is_reached_over_tls() {
+    let files = Files::new();
+    let arguments = "--cert-file ~/server.pem --key-file ~/server.pem --trusted-ca-file ~/ca.pem --client-cert-auth \
+                     --listen-client-urls https://127.0.0.1:PORT";
+    let Some(server) = files.server(Kind::Etcd, arguments) else { return };
+    // The first of them does not listen.
+    let address = format!("etcd:https://127.0.0.1:{},https://127.0.0.1:{}", servers::free_port(), server.port());
+    let address: Address = address.parse().unwrap();
+    let trusting = "useTls: true\ntlsTrustCertsFilePath: ~/ca.pem\n";
+    let known = format!("{trusting}tlsCertificateFilePath: ~/client.pem\ntlsKeyFilePath: ~/client.pem\n");
+    run(async {
+        files.gets_in(&address, &known).await;
+        files.gets_in(&address, &format!("{known}authority: etcd0")).await;
+        files.reaches_nobody(&address, &format!("{known}authority: etcd1")).await;
+        files.reaches_nobody(&address, trusting).await;
+        files.reaches_nobody(&address, &known.replace("ca.pem", "others.pem")).await;
+        files.is_refused(&server.address(), &known, "needs addresses with https://").await;
+    });
+}
+
+#[test]
+fn etcd_is_told_a_password_whenever_it_asks() {
+    let files = Files::new();
+    let Some(mut server) = files.server(Kind::Etcd, "--bcrypt-cost 4") else { return };
+    let (address, endpoint) = (server.address(), format!("--endpoints=127.0.0.1:{}", server.port()));
+    let order = |order: &str| {
+        let done = Command::new("etcdctl").arg(&endpoint).args(order.split(' ')).output().unwrap();
+        assert!(done.status.success(), "{order}: {done:?}");
+    };
+    let login = "user: hulse\npassword: secret";
+    run(async {
+        let early = files.gets_in(&address, login).await;
+        "user add root:root; user add hulse:secret; user add guest:guest; role add tree; user grant-role hulse tree; \
+         role grant-permission tree --prefix=true readwrite /; auth enable"
+            .split("; ")
+            .for_each(order);
+        within(works(&*early)).await;
+        let store = files.gets_in(&address, login).await;
+        files.is_refused(&address, "", "user name is empty").await;
+        files.is_refused(&address, "user: hulse\npassword: guess", "authentication failed").await;
+        files.is_refused(&address, "user: guest\npassword: guest", "permission denied").await;
+        // Ends every token.
+        ["--user=root:root auth disable", "auth enable"].into_iter().for_each(order);
+        within(works(&*store)).await;
+        server.kill();
+        server.start_again().await;
+        within(until(async || store.exists("/a").await.is_ok())).await;
+        within(works(&*store)).await;
+    });
+}
+
+#[test]
+fn zookeeper_is_reached_over_tls() {
+    let files = Files::new();
+    let arguments = "-Dzookeeper.serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory \
+                     -Dzookeeper.ssl.keyStore.location=~/server.pem -Dzookeeper.ssl.trustStore.location=~/ca.pem";
+    let Some(mut server) = files.server(Kind::ZooKeeper, arguments) else { return };
+    let address = server.address();
+    let by_other_name: Address = format!("zk:localhost:{}", server.port()).parse().unwrap();
+    let trusting = "zookeeper.client.secure=true\nzookeeper.ssl.trustStore.location=~/ca.pem\n";
+    let known = format!("{trusting}zookeeper.ssl.keyStore.location=~/client.pem\nzkEnableSecurity=true\n");
+    run(async {
+        let store = files.gets_in(&address, &known).await;
+        files.reaches_nobody(&address, trusting).await;
+        let why = files.reaches_nobody(&address, &known.replace("ca.pem", "others.pem")).await;
+        assert!(why.contains("UnknownIssuer"), "{why}");
+        let why = files.reaches_nobody(&by_other_name, &known).await;
+        assert!(why.contains("not valid for name"), "{why}");
+        files.gets_in(&by_other_name, &format!("{known}zookeeper.ssl.hostnameVerification=false")).await;
+        server.kill();
+        server.start_again().await;
+        within(until(async || store.exists("/a").await.is_ok())).await;
+        within(works(&*store)).await;
+    });
+}
+
+#[test]
+fn nodes_of_zookeeper_are_only_for_who_logs_in_as_their_maker() {
+    let files = Files::new();
+    let sections = [
+        ("Server", "user_hulse=secret"),
+        ("Client", "username=hulse password=secret"),
+        ("Wrong", "username=hulse password=guess"),
+    ];
+    let module = "org.apache.zookeeper.server.auth.DigestLoginModule required";
+    files.write("jaas", &sections.map(|(name, options)| format!("{name} {{ {module} {options}; }};\n")).concat());
+    let sasl = "java.security.auth.login.config=~/jaas\n";
+    let provider = "-Dzookeeper.authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider";
+    let Some(server) = files.server(Kind::ZooKeeper, &format!("-D{sasl} {provider}")) else { return };
+    let address = server.address();
+    run(async {
+        for login in [sasl, "zookeeper.digest=hulse:secret\n"] {
+            let maker = files.gets_in(&address, &format!("{login}zkEnableSecurity=true")).await;
+            files.gets_in(&address, login).await;
+            for stranger in ["", "zookeeper.digest=hulse:guess"] {
+                let stranger = files.connect(&address, stranger, 30).await.unwrap();
+                for refused in [stranger.get("/a/b").await.err(), stranger.delete("/a/b", Expected::Any).await.err()] {
+                    assert!(format!("{refused:?}").contains("not authorized"), "{login}: {refused:?}");
+                }
+            }
+            maker.delete_recursive("/a").await.unwrap();
+        }
+        files.is_refused(&address, &format!("{sasl}zookeeper.sasl.clientconfig=Wrong"), "authentication failed").await;
+        files.is_refused(&address, "zkEnableSecurity=true", "not told who that is").await;
+    });
+}

@@ -1,0 +1,171 @@
+//! Each command of a client: what it asks of the broker, and what is refused here.
+//!
+//! Publishes, acknowledgements, permits and redelivery requests are posted at once, in the order of arrival; everything
+//! that needs an answer from the broker runs beside them.
+
+mod consuming;
+mod coordinators;
+mod finding;
+mod publishing;
+mod schemas;
+mod transactions;
+
+use std::collections::BTreeMap;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use pulsar_proto::proto::base_command::Type;
+use pulsar_proto::proto::{self, KeyValue};
+use pulsar_proto::{Command, Frame, PayloadBlock};
+
+use super::close_reason::CloseReason;
+use super::connection::Connection;
+use super::rights::right_of;
+use super::session::{Heard, Verdict};
+
+impl Connection {
+    pub(super) fn serve_command(&mut self, frame: Frame) -> Result<(), CloseReason> {
+        let Frame { command, payload } = frame;
+        let heard = match &command {
+            Command::Connect(connect) => Heard::Connect(self.peer_of(connect)),
+            Command::AuthResponse(_) => Heard::Credentials,
+            Command::Ping(_) => Heard::Ping,
+            Command::Pong(_) => Heard::Pong,
+            _ => Heard::Request,
+        };
+        if self.liveness.is_asked() {
+            self.liveness.heard();
+        }
+        match self.session.heard(heard) {
+            Verdict::Pong => self.answer(Command::Pong(proto::CommandPong {})),
+            Verdict::Welcome => self.welcome(),
+            Verdict::Prove => self.find_out_who(command)?,
+            Verdict::Nothing => {}
+            Verdict::Close(breach) => return Err(CloseReason::Session(breach)),
+            Verdict::Serve => return self.serve_request(command, payload),
+        }
+        Ok(())
+    }
+
+    pub(super) fn welcome(&mut self) {
+        let Some(peer) = self.session.peer() else { return };
+        let connected = proto::CommandConnected {
+            server_version: self.shared.config.server_version.clone(),
+            protocol_version: Some(peer.protocol_version),
+            max_message_size: i32::try_from(self.shared.broker.config().max_message_bytes).ok(),
+            feature_flags: Some(proto::FeatureFlags {
+                supports_topic_watchers: Some(self.shared.broker.config().max_topics_pattern_chars.is_some()),
+                supports_get_partitioned_metadata_without_auto_creation: Some(true),
+                ..Default::default()
+            }),
+        };
+        self.peer.client_version = Some(peer.client_version.as_str().into());
+        self.shared.counters.handshake();
+        if let Some(seat) = &mut self.seat {
+            seat.keep();
+        }
+        self.answer(connected.into());
+        self.follow_rights();
+    }
+
+    fn serve_request(&mut self, command: Command, payload: Option<PayloadBlock>) -> Result<(), CloseReason> {
+        let kind = command.command_type();
+        let right = right_of(kind).ok_or(CloseReason::NotForBroker(kind))?;
+        match command {
+            Command::Send(send) => {
+                let block = payload.ok_or(CloseReason::MissingField(Type::Send))?;
+                return self.send(send, block);
+            }
+            Command::Ack(ack) => self.ack(ack),
+            Command::Flow(flow) => {
+                if let Some(consumer) = self.consumers.open(flow.consumer_id) {
+                    if flow.message_permits == 0 {
+                        return Err(CloseReason::NoPermits(flow.consumer_id));
+                    }
+                    consumer.flow(flow.message_permits);
+                }
+            }
+            Command::RedeliverUnacknowledgedMessages(request) => self.redeliver(request),
+            Command::Producer(_) | Command::Subscribe(_)
+                if let Some(refusal) = self.shared.config.texts.refusal(&command) =>
+            {
+                self.answer(refusal)
+            }
+            Command::Producer(request) => return self.open_producer(*request),
+            Command::Subscribe(request) => return self.subscribe(*request),
+            Command::CloseProducer(close) => self.close_producer(close),
+            Command::CloseConsumer(close) => self.close_consumer(close),
+            Command::Unsubscribe(request) => self.unsubscribe(request),
+            Command::Seek(seek) => self.seek(*seek),
+            Command::GetLastMessageId(request) => self.get_last_message_id(request),
+            Command::ConsumerStats(request) => self.consumer_stats(request),
+            Command::LookupTopic(request) => match transactions::coordinator(&request.topic) {
+                Some(topic) if !self.shared.broker.has_transactions() => {
+                    self.look_up_coordinator(request.request_id, topic, right)
+                }
+                Some(_) | None => self.lookup(*request, right),
+            },
+            Command::PartitionMetadata(request) => self.partition_metadata(*request, right),
+            Command::GetTopicsOfNamespace(request) => return self.topics_of_namespace(*request, right),
+
+            Command::GetSchema(request) => self.get_schema(request, right),
+            Command::GetOrCreateSchema(request) => self.get_or_create_schema(*request, right),
+
+            Command::WatchTopicList(request) => return self.watch_topic_list(request),
+            Command::WatchTopicListClose(request) => self.close_topic_watcher(request),
+
+            Command::TcClientConnectRequest(request) => self.connect_coordinator(request),
+            Command::NewTxn(request) => self.begin_transaction(request),
+            Command::AddPartitionToTxn(request) => self.add_topics_to_transaction(request),
+            Command::AddSubscriptionToTxn(request) => self.add_subscriptions_to_transaction(request),
+            Command::EndTxn(request) => self.end_transaction(&request),
+            Command::EndTxnOnPartition(request) => self.end_transaction_in_topic(*request),
+            Command::EndTxnOnSubscription(request) => self.end_transaction_on_subscription(*request),
+
+            // The session takes the first three; the others only ever come from brokers, except for AUTH_RESPONSE, which
+            // answers a challenge that was never sent.
+            Command::Connect(_)
+            | Command::Ping(_)
+            | Command::Pong(_)
+            | Command::Connected(_)
+            | Command::SendReceipt(_)
+            | Command::SendError(_)
+            | Command::Message(_)
+            | Command::Success(_)
+            | Command::Error(_)
+            | Command::ProducerSuccess(_)
+            | Command::PartitionMetadataResponse(_)
+            | Command::LookupTopicResponse(_)
+            | Command::ConsumerStatsResponse(_)
+            | Command::ReachedEndOfTopic(_)
+            | Command::GetLastMessageIdResponse(_)
+            | Command::ActiveConsumerChange(_)
+            | Command::GetTopicsOfNamespaceResponse(_)
+            | Command::GetSchemaResponse(_)
+            | Command::AuthChallenge(_)
+            | Command::AuthResponse(_)
+            | Command::AckResponse(_)
+            | Command::GetOrCreateSchemaResponse(_)
+            | Command::NewTxnResponse(_)
+            | Command::AddPartitionToTxnResponse(_)
+            | Command::AddSubscriptionToTxnResponse(_)
+            | Command::EndTxnResponse(_)
+            | Command::EndTxnOnPartitionResponse(_)
+            | Command::EndTxnOnSubscriptionResponse(_)
+            | Command::TcClientConnectResponse(_)
+            | Command::WatchTopicListSuccess(_)
+            | Command::WatchTopicUpdate(_)
+            | Command::TopicMigrated(_) => return Err(CloseReason::NotForBroker(kind)),
+        }
+        Ok(())
+    }
+}
+
+/// A key that occurs twice keeps its last value.
+fn properties(pairs: Vec<KeyValue>) -> BTreeMap<String, String> {
+    pairs.into_iter().map(|pair| (pair.key, pair.value)).collect()
+}
+
+#[expect(clippy::disallowed_methods, reason = "the shell reads the clock for its cores")]
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}

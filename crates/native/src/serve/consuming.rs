@@ -1,0 +1,303 @@
+//! Consumers and what they ask for.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::door::{
+    Ack, AckId, AckIds, AckRequest, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, NewConsumer, Redeliver,
+    SeekTo, SubscriptionType, TxnId,
+};
+use pulsar_proto::proto::base_command::Type;
+use pulsar_proto::proto::command_ack::AckType;
+use pulsar_proto::proto::schema::Type as SchemaType;
+use pulsar_proto::proto::{self, ServerError};
+use pulsar_proto::{Command, TopicName};
+
+use super::super::close_reason::CloseReason;
+use super::super::connection::Connection;
+use super::super::listings::Sign;
+use super::super::replies;
+use super::super::resources::{ConsumerSlot, Done, still_opening};
+use super::super::rights::{Guest, Place};
+use super::super::session::{Library, Peer};
+use super::coordinators::transactional_ack;
+use super::schemas::schema_of;
+use super::{properties, unix_ms};
+
+impl Connection {
+    pub(super) fn subscribe(&mut self, mut request: proto::CommandSubscribe) -> Result<(), CloseReason> {
+        use proto::command_subscribe::SubType;
+        let (consumer_id, request_id) = (request.consumer_id, request.request_id);
+        let sub_type = match SubType::try_from(request.sub_type) {
+            Ok(SubType::Exclusive) => SubscriptionType::Exclusive,
+            Ok(SubType::Shared) => SubscriptionType::Shared,
+            Ok(SubType::Failover) => SubscriptionType::Failover,
+            Ok(SubType::KeyShared) => SubscriptionType::KeyShared,
+            Err(_) => return Err(CloseReason::MissingField(Type::Subscribe)),
+        };
+        let Some(topic) = self.topic(request_id, &request.topic) else { return Ok(()) };
+        match self.consumers.slots.get(&consumer_id) {
+            Some(ConsumerSlot::Open(_)) => {
+                self.answer(replies::success(request_id));
+                return Ok(());
+            }
+            Some(ConsumerSlot::Opening(_)) => {
+                self.answer(still_opening(request_id, "Consumer"));
+                return Ok(());
+            }
+            None => {}
+        }
+        let takes_any = |schema: &proto::Schema| schema.r#type == SchemaType::AutoConsume as i32;
+        let takes_any_schema = request.schema.as_ref().is_some_and(takes_any);
+        let schema = match schema_of(request.schema.take().filter(|_| !takes_any_schema)) {
+            Ok(schema) => schema,
+            Err(message) => {
+                self.answer(replies::error(request_id, ServerError::IncompatibleSchema, message));
+                return Ok(());
+            }
+        };
+        let initial_position = match request.initial_position() {
+            proto::command_subscribe::InitialPosition::Latest => self.latest_for(&request, &topic),
+            proto::command_subscribe::InitialPosition::Earliest => InitialPosition::Earliest,
+        };
+        let new = NewConsumer {
+            topic,
+            sub_type,
+            consumer_id,
+            priority_level: request.priority_level(),
+            durable: request.durable(),
+            // The batch index is not looked at: not every client sends it.
+            start_at: request.start_message_id.as_ref().map(|id| replies::position(id.ledger_id, id.entry_id)),
+            initial_position,
+            start_rollback: Some(not_negative(request.start_message_rollback_duration_sec()))
+                .filter(|seconds| *seconds > 0)
+                .map(Duration::from_secs),
+            read_compacted: request.read_compacted(),
+            force_topic_creation: request.force_topic_creation(),
+            consumer_epoch: request.consumer_epoch,
+            key_shared: request.key_shared_meta.map(key_shared).unwrap_or_default(),
+            subscription: request.subscription,
+            name: request.consumer_name.unwrap_or_default(),
+            metadata: properties(request.metadata),
+            schema,
+            takes_any_schema,
+            subscription_properties: properties(request.subscription_properties),
+            peer: self.peer.clone(),
+            outbox: Arc::clone(&self.outbox),
+        };
+        let place = Place::Consume { topic: new.topic.clone(), subscription: new.subscription.clone() };
+        self.note_guest(Guest::Consumer(consumer_id), request_id, &place);
+        let attempt = self.consumers.begin(consumer_id);
+        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        self.start(async move {
+            let result = match place.admit(&broker, &caller).await {
+                Ok(()) => broker.subscribe(new).await,
+                Err(refused) => Err(refused),
+            };
+            Done::ConsumerOpened { consumer_id, request_id, attempt, result }
+        });
+        Ok(())
+    }
+
+    /// The end, from where a new subscription begins. Who consumes by a pattern hears late of new topics, and must miss nothing.
+    fn latest_for(&mut self, request: &proto::CommandSubscribe, topic: &TopicName) -> InitialPosition {
+        let library = self.session.peer().map_or(Library::Other, Peer::library);
+        let sign = match (library, request.force_topic_creation, request.consumer_name()) {
+            // A reader, which is of one topic.
+            _ if !request.durable() => return InitialPosition::Latest,
+            (Library::Java, Some(false), name) => {
+                self.consumers.follows_pattern(name);
+                Sign::Sure
+            }
+            // It says so of every topic that it was told of, but not when a partition is added.
+            (Library::Java, _, name) if topic.partition_index().is_some() && self.consumers.is_of_pattern(name) => {
+                Sign::Sure
+            }
+            (Library::Java, _, _) => return InitialPosition::Latest,
+            // Others may say so of any topic.
+            (Library::Cpp | Library::Other, Some(false), _) => Sign::Perhaps,
+            // It gives a name to every consumer but those of several topics.
+            (Library::Cpp, _, "") => Sign::Perhaps,
+            (Library::Cpp | Library::Other, _, _) => Sign::AfterList,
+        };
+        let unheard_of = self.shared.listings.unheard_of(&self.asker(), &topic.namespace(), sign, unix_ms());
+        unheard_of.map_or(InitialPosition::Latest, |time| InitialPosition::LatestUnlessCreated {
+            from_ms: *time.start(),
+            until_ms: *time.end(),
+        })
+    }
+
+    pub(super) fn close_consumer(&mut self, close: proto::CommandCloseConsumer) {
+        let proto::CommandCloseConsumer { consumer_id, request_id, .. } = close;
+        match self.consumers.slots.remove(&consumer_id) {
+            Some(ConsumerSlot::Open(consumer)) => self.start(async move {
+                match Rc::try_unwrap(consumer) {
+                    Ok(handle) => handle.close().await,
+                    // A request still needs it, and closes it by being done.
+                    Err(shared) => drop(shared),
+                }
+                Done::ConsumerAnswer(replies::success(request_id))
+            }),
+            Some(ConsumerSlot::Opening(_)) | None => self.answer(replies::success(request_id)),
+        }
+    }
+
+    pub(super) fn ack(&mut self, ack: proto::CommandAck) {
+        let transaction = ack.txnid_most_bits.zip(ack.txnid_least_bits);
+        let transaction = transaction.map(|(most, least)| self.check_transaction(TxnId::new(most, least)));
+        let Some(consumer) = self.consumers.open(ack.consumer_id) else {
+            // The broker has closed it, and the client did not know yet.
+            if let Some(request_id) = ack.request_id {
+                let error =
+                    (ServerError::ServiceNotReady, "the consumer is closed: the message comes again".to_owned());
+                self.answer(replies::ack_response(ack.consumer_id, request_id, Some(error)));
+            }
+            return;
+        };
+        self.outbox.prove();
+        if let Some(damage) = ack.validation_error {
+            let (consumer, ids) = (ack.consumer_id, &ack.message_id);
+            tracing::warn!(consumer, damage, ?ids, "a consumer acknowledges a message that it found damaged");
+        }
+        // The original stores them with the mark-delete position, and ignores them on individual acknowledgements.
+        if !ack.properties.is_empty() && ack.ack_type == AckType::Cumulative as i32 {
+            if let Some(request_id) = ack.request_id {
+                let message = "properties of cumulative acknowledgements are not supported yet";
+                let error = (ServerError::NotAllowedError, message.to_owned());
+                self.answer(replies::ack_response(ack.consumer_id, request_id, Some(error)));
+            }
+            return;
+        }
+        if let Some(checked) = transaction {
+            match (checked.and_then(|()| transactional_ack(&ack)), ack.request_id) {
+                (Ok(what), request_id) => consumer.ack_in_transaction(what, request_id),
+                (Err(why), Some(request_id)) => {
+                    let error = (ServerError::NotAllowedError, why.to_owned());
+                    self.answer(replies::ack_response(ack.consumer_id, request_id, Some(error)));
+                }
+                (Err(_), None) => {}
+            }
+            return;
+        }
+        let mut ids = ack.message_id.into_iter().map(|id| AckId {
+            position: replies::position(id.ledger_id, id.entry_id),
+            ack_set: (!id.ack_set.is_empty()).then(|| id.ack_set.into_boxed_slice()),
+        });
+        let what = match (AckType::try_from(ack.ack_type), ids.next(), ids.len()) {
+            (_, None, _) => None,
+            (Ok(AckType::Individual), Some(id), 0) => Some(Ack::Individual(AckIds::One(id))),
+            (Ok(AckType::Individual), Some(id), _) => {
+                Some(Ack::Individual(AckIds::Many(std::iter::once(id).chain(ids).collect())))
+            }
+            (Ok(AckType::Cumulative), Some(id), 0) => Some(Ack::Cumulative(id)),
+            // A cumulative acknowledgement of several ids says nothing clear, and is ignored.
+            (Ok(AckType::Cumulative) | Err(_), Some(_), _) => None,
+        };
+        match what {
+            Some(what) => consumer.ack(AckRequest { ack: what, request_id: ack.request_id }),
+            None => {
+                if let Some(request_id) = ack.request_id {
+                    self.answer(replies::ack_response(ack.consumer_id, request_id, None));
+                }
+            }
+        }
+    }
+
+    pub(super) fn redeliver(&mut self, request: proto::CommandRedeliverUnacknowledgedMessages) {
+        let Some(consumer) = self.consumers.open(request.consumer_id) else { return };
+        let what = if request.message_ids.is_empty() {
+            Redeliver::All
+        } else {
+            let ids = request.message_ids.iter();
+            Redeliver::Some(ids.map(|id| replies::position(id.ledger_id, id.entry_id)).collect())
+        };
+        consumer.redeliver(what, request.consumer_epoch);
+    }
+
+    pub(super) fn unsubscribe(&mut self, request: proto::CommandUnsubscribe) {
+        let (consumer_id, request_id, force) = (request.consumer_id, request.request_id, request.force());
+        let Some(consumer) = self.consumers.open(consumer_id).cloned() else {
+            return self.answer(no_consumer(request_id));
+        };
+        self.start(async move {
+            let result = consumer.unsubscribe(force).await;
+            Done::Unsubscribed { consumer_id, request_id, result }
+        });
+    }
+
+    pub(super) fn seek(&mut self, seek: proto::CommandSeek) {
+        let request_id = seek.request_id;
+        let (to, failed) = match (&seek.message_id, seek.message_publish_time) {
+            (Some(id), _) => {
+                let to = SeekTo::Position {
+                    position: replies::position(id.ledger_id, id.entry_id),
+                    ack_set: (!id.ack_set.is_empty()).then(|| id.ack_set.as_slice().into()),
+                };
+                (to, "Error when resetting subscription")
+            }
+            (None, Some(publish_time_ms)) => {
+                (SeekTo::PublishTime(not_negative(publish_time_ms)), "Reset subscription to publish time error")
+            }
+            (None, None) => {
+                return self.answer(replies::error(
+                    request_id,
+                    ServerError::MetadataError,
+                    "Message id and message publish time were not present",
+                ));
+            }
+        };
+        let Some(consumer) = self.consumers.open(seek.consumer_id).cloned() else {
+            return self.answer(no_consumer(request_id));
+        };
+        self.start(async move {
+            // Whatever it was, clients know it by this code.
+            Done::ConsumerAnswer(match consumer.seek(to).await {
+                Ok(()) => replies::success(request_id),
+                Err(reason) => {
+                    let message = format!("{failed}: {}", reason.message);
+                    replies::error(request_id, ServerError::UnknownError, message)
+                }
+            })
+        });
+    }
+
+    pub(super) fn get_last_message_id(&mut self, request: proto::CommandGetLastMessageId) {
+        let request_id = request.request_id;
+        let Some(consumer) = self.consumers.open(request.consumer_id).cloned() else {
+            return self.answer(no_consumer(request_id));
+        };
+        self.start(async move { Done::Answer(replies::last_message_id(request_id, consumer.last_message_id().await)) });
+    }
+
+    pub(super) fn consumer_stats(&mut self, request: proto::CommandConsumerStats) {
+        let request_id = request.request_id;
+        let Some(consumer) = self.consumers.open(request.consumer_id).cloned() else {
+            let message = format!("Consumer {} not found", request.consumer_id);
+            let error = ServerError::ConsumerNotFound;
+            return self.answer(replies::consumer_stats_failed(request_id, error, message));
+        };
+        self.start(async move { Done::Answer(replies::consumer_stats(request_id, consumer.stats().await)) });
+    }
+}
+
+/// Clients send signed times, although the protocol declares them without a sign. What lies before 1970 lies before all messages.
+fn not_negative(time: u64) -> u64 {
+    u64::try_from(time as i64).unwrap_or(0)
+}
+
+fn key_shared(meta: proto::KeySharedMeta) -> KeySharedPolicy {
+    let mode = match meta.key_shared_mode() {
+        proto::KeySharedMode::AutoSplit => KeySharedMode::AutoSplit,
+        proto::KeySharedMode::Sticky => KeySharedMode::Sticky,
+    };
+    KeySharedPolicy {
+        mode,
+        allow_out_of_order_delivery: meta.allow_out_of_order_delivery(),
+        ranges: meta.hash_ranges.iter().map(|range| HashRange { first: range.start, last: range.end }).collect(),
+    }
+}
+
+fn no_consumer(request_id: u64) -> Command {
+    replies::error(request_id, ServerError::MetadataError, "Consumer not found")
+}

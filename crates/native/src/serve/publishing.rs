@@ -1,0 +1,254 @@
+//! Producers and what they send.
+
+use std::sync::Arc;
+
+use broker::door::{AccessMode, DroppedPublish, NewProducer, Publish, REST_PRODUCER};
+use bytes::Bytes;
+use pulsar_proto::PayloadBlock;
+use pulsar_proto::message_metadata::MetadataPeek;
+use pulsar_proto::proto::{self, ServerError};
+use pulsar_proto::transaction::{Role, TxnId, in_transaction, role_of};
+use tokio::sync::oneshot;
+
+use super::super::close_reason::CloseReason;
+use super::super::connection::Connection;
+use super::super::replies;
+use super::super::resources::{Closing, Done, PUBLISH_OVERHEAD, ProducerSlot, still_opening};
+use super::super::rights::{Guest, Place};
+use super::properties;
+use super::schemas::schema_of;
+
+impl Connection {
+    pub(super) fn send(&mut self, send: proto::CommandSend, block: PayloadBlock) -> Result<(), CloseReason> {
+        let (producer_id, sequence_id) = (send.producer_id, send.sequence_id);
+        let transaction = transaction_of(&send).map_or(Ok(()), |id| self.check_transaction(id));
+        let closed_recently = self.producers.was_closed_recently(producer_id);
+        let is_full =
+            self.producers.non_persistent > self.shared.broker.config().max_non_persistent_pending_per_connection;
+        let open = match self.producers.slots.get_mut(&producer_id) {
+            Some(ProducerSlot::Open(open)) => open,
+            // The client could not know yet: it will hear of the closing, and send again elsewhere.
+            Some(ProducerSlot::Closing(_)) | None if closed_recently => return Ok(()),
+            Some(ProducerSlot::Closing(_)) => {
+                self.answer(replies::send_error(
+                    producer_id,
+                    sequence_id,
+                    ServerError::PersistenceError,
+                    "Producer is closed",
+                ));
+                return Ok(());
+            }
+            Some(ProducerSlot::Opening { .. }) | None => return Err(CloseReason::NoProducer(producer_id)),
+        };
+        if is_full && open.created.is_non_persistent && !self.resting.holds(producer_id) {
+            let messages = u32::try_from(send.num_messages()).unwrap_or(0);
+            let highest_sequence_id = send.highest_sequence_id;
+            open.in_flight.push(PUBLISH_OVERHEAD as u32);
+            open.handle.drop_message(DroppedPublish { sequence_id, highest_sequence_id, messages });
+            self.producers.non_persistent += 1;
+            self.published();
+            self.take_up(PUBLISH_OVERHEAD);
+            return Ok(());
+        }
+        let max_message_bytes = self.shared.broker.config().max_message_bytes;
+        let publish = match transaction {
+            Ok(()) => publish_of(&send, block, max_message_bytes, open.created.encryption_required),
+            Err(why) => Err((ServerError::NotAllowedError, why.to_owned())),
+        };
+        match publish {
+            Ok(publish) => {
+                let bytes = PUBLISH_OVERHEAD + publish.payload.len();
+                if let Some(publish) = self.resting.offer(producer_id, publish) {
+                    open.send(publish);
+                    self.producers.non_persistent += usize::from(open.created.is_non_persistent);
+                    self.published();
+                }
+                self.take_up(bytes);
+            }
+            Err((error, message)) => {
+                if error == ServerError::ChecksumError {
+                    self.shared.counters.checksum_error();
+                }
+                self.answer_in_turn(replies::send_error(producer_id, sequence_id, error, message));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn open_producer(&mut self, mut request: proto::CommandProducer) -> Result<(), CloseReason> {
+        let (producer_id, request_id) = (request.producer_id, request.request_id);
+        let access_mode = match request.producer_access_mode() {
+            proto::ProducerAccessMode::Shared => AccessMode::Shared,
+            proto::ProducerAccessMode::Exclusive => AccessMode::Exclusive,
+            proto::ProducerAccessMode::WaitForExclusive => AccessMode::WaitForExclusive,
+            proto::ProducerAccessMode::ExclusiveWithFencing => AccessMode::ExclusiveWithFencing,
+        };
+        let Some(topic) = self.topic(request_id, &request.topic) else { return Ok(()) };
+        match self.producers.slots.get(&producer_id) {
+            Some(ProducerSlot::Open(open)) => {
+                // The client repeats a request whose answer it has not seen.
+                let again = replies::producer_success(request_id, &open.created);
+                self.answer(again);
+                return Ok(());
+            }
+            Some(ProducerSlot::Opening { .. } | ProducerSlot::Closing(_)) => {
+                self.answer(still_opening(request_id, "Producer"));
+                return Ok(());
+            }
+            None => {}
+        }
+        if request.producer_name().starts_with(REST_PRODUCER) {
+            let message = format!("names that begin with `{REST_PRODUCER}` are kept for what is published over REST");
+            self.answer(replies::error(request_id, ServerError::NotAllowedError, message));
+            return Ok(());
+        }
+        let schema = match schema_of(request.schema.take()) {
+            Ok(schema) => schema,
+            Err(message) => {
+                self.answer(replies::error(request_id, ServerError::IncompatibleSchema, message));
+                return Ok(());
+            }
+        };
+        let (queued, turn) = match access_mode {
+            AccessMode::WaitForExclusive => {
+                let (queued, turn) = oneshot::channel();
+                (Some(queued), Some(turn))
+            }
+            AccessMode::Shared | AccessMode::Exclusive | AccessMode::ExclusiveWithFencing => (None, None),
+        };
+        let has_transactions = request.txn_enabled();
+        let new = NewProducer {
+            topic,
+            producer_id,
+            epoch: request.epoch(),
+            user_provided_name: request.user_provided_producer_name(),
+            encrypted: request.encrypted(),
+            name: request.producer_name.filter(|name| !name.is_empty()),
+            access_mode,
+            topic_epoch: request.topic_epoch,
+            metadata: properties(request.metadata),
+            schema,
+            initial_subscription: request.initial_subscription_name.filter(|name| !name.is_empty()),
+            supports_partial_producer: self.session.peer().is_some_and(|peer| peer.supports_partial_producer),
+            queued,
+            peer: self.peer.clone(),
+            outbox: Arc::clone(&self.outbox),
+        };
+        let place = Place::Produce { topic: new.topic.clone(), initial_subscription: new.initial_subscription.clone() };
+        self.note_guest(Guest::Producer(producer_id), request_id, &place);
+        let (attempt, given_up) = self.producers.begin(producer_id);
+        if let Some(turn) = turn {
+            self.start(async move {
+                match turn.await {
+                    Ok(name) => Done::ProducerQueued { producer_id, request_id, attempt, name },
+                    // It need not wait.
+                    Err(_) => Done::Nothing,
+                }
+            });
+        }
+        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        self.start(async move {
+            let created = async {
+                place.admit(&broker, &caller).await?;
+                if has_transactions {
+                    Box::pin(broker.announce_transactions(&new.topic)).await?;
+                }
+                broker.create_producer(new).await
+            };
+            // Giving up leaves nothing behind: who creates the producer sees that nobody takes it.
+            tokio::select! {
+                biased;
+                result = created => {
+                    Done::ProducerOpened { producer_id, request_id, attempt, result }
+                }
+                _ = given_up => Done::Nothing,
+            }
+        });
+        Ok(())
+    }
+
+    pub(super) fn close_producer(&mut self, close: proto::CommandCloseProducer) {
+        let proto::CommandCloseProducer { producer_id, request_id, .. } = close;
+        self.pass_on_all(producer_id);
+        match self.producers.slots.remove(&producer_id) {
+            Some(ProducerSlot::Open(open)) => {
+                let closing = Closing { in_flight: open.in_flight, closed: None };
+                self.producers.slots.insert(producer_id, ProducerSlot::Closing(closing));
+                self.start(async move {
+                    open.handle.close().await;
+                    Done::ProducerClosed { producer_id, answer: replies::success(request_id) }
+                });
+            }
+            Some(closing @ ProducerSlot::Closing(_)) => {
+                self.producers.slots.insert(producer_id, closing);
+                self.answer(replies::success(request_id));
+            }
+            // Still opening: it is closed as soon as it is open, or does not wait for that any longer. Unknown: closed already.
+            Some(ProducerSlot::Opening { .. }) | None => self.answer(replies::success(request_id)),
+        }
+    }
+}
+
+fn transaction_of(send: &proto::CommandSend) -> Option<TxnId> {
+    Some(TxnId::new(send.txnid_most_bits?, send.txnid_least_bits?))
+}
+
+/// The message to be stored, or why it is refused. Its checksum is verified here, in the one pass over it.
+fn publish_of(
+    send: &proto::CommandSend,
+    block: PayloadBlock,
+    max_message_bytes: usize,
+    encryption_required: bool,
+) -> Result<Publish, (ServerError, String)> {
+    let refuse = |error, message: &str| Err((error, message.to_owned()));
+    let Ok(payload_crc) = block.verify() else {
+        return refuse(ServerError::ChecksumError, "Checksum failed on the broker");
+    };
+    let Ok(metadata) = block.metadata() else {
+        return refuse(ServerError::MetadataError, "the size of the message's metadata is wrong");
+    };
+    if encryption_required && !MetadataPeek::parse(metadata).is_ok_and(|metadata| metadata.encrypted) {
+        return refuse(ServerError::MetadataError, "Messages must be encrypted");
+    }
+    let Some(messages) = u32::try_from(send.num_messages()).ok().filter(|count| *count > 0) else {
+        return refuse(ServerError::NotAllowedError, "the number of messages must be positive");
+    };
+    if send.message_id.is_some() {
+        return refuse(ServerError::NotAllowedError, "Only shadow topic supports sending messages with messageId");
+    }
+    // Clients cut chunks by payload alone, so one with its metadata may be larger; the frame limit bounds it.
+    if !send.is_chunk() && block.bytes().len() > max_message_bytes + BLOCK_HEAD {
+        return refuse(ServerError::NotAllowedError, "Exceed maximum message size");
+    }
+    let (block, payload_crc) = match transaction_of(send) {
+        Some(id) if role_of(block.bytes()) != Some(Role::Message(id)) => {
+            let named = in_transaction(&block, id).and_then(|named| named.verify().ok().map(|crc| (named, crc)));
+            let Some(named) = named else {
+                return refuse(
+                    ServerError::NotAllowedError,
+                    "the metadata are not those of a message in a transaction",
+                );
+            };
+            named
+        }
+        // Topics believe what is stored: a marker would end somebody's transaction, a message would open it again.
+        None if role_of(block.bytes()).is_some() => {
+            return refuse(ServerError::NotAllowedError, "the metadata name a transaction, and the command does not");
+        }
+        Some(_) | None => (block, payload_crc),
+    };
+    let payload: Bytes = block.into_bytes();
+    Ok(Publish {
+        sequence_id: send.sequence_id,
+        // A highest id below the lowest is taken for absent.
+        highest_sequence_id: send.highest_sequence_id.filter(|highest| *highest >= send.sequence_id),
+        messages,
+        payload,
+        payload_crc,
+        is_chunk: send.is_chunk(),
+        is_transactional: transaction_of(send).is_some(),
+    })
+}
+
+/// Magic, checksum and metadata size, which the size of a message does not include.
+const BLOCK_HEAD: usize = 10;

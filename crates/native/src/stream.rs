@@ -1,0 +1,142 @@
+//! The bytes of a connection: a socket as it is, or TLS over it.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::future::FutureExt as _;
+use tls::tokio_rustls::server::TlsStream;
+use tls::{LargeReads, ServerTls};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// How long a peer may take to shake hands. The original waits as long.
+const HANDSHAKE: Duration = Duration::from_secs(10);
+
+pub(super) enum Stream {
+    Clear(TcpStream),
+    Tls(Box<Secured>),
+}
+
+pub(super) struct Secured {
+    stream: TlsStream<LargeReads<TcpStream>>,
+    /// What is decrypted was not all taken: the socket does not tell of it.
+    has_more: bool,
+    /// That the client has shown, in DER, if a trusted authority vouches for it.
+    certificate: Option<Vec<u8>>,
+}
+
+impl Stream {
+    /// Shakes hands as the server.
+    pub(super) async fn secured(socket: TcpStream, tls: &ServerTls) -> io::Result<Stream> {
+        let stream = timeout(HANDSHAKE, tls.acceptor().accept(LargeReads::new(socket))).await??;
+        let certificate = tls.peer_certificate(stream.get_ref().1);
+        // The first request may have come with the end of the handshake.
+        Ok(Stream::Tls(Box::new(Secured { stream, has_more: true, certificate })))
+    }
+
+    /// Who the client is by a certificate that was verified: its DER.
+    pub(super) fn certificate(&self) -> Option<&[u8]> {
+        match self {
+            Stream::Clear(_) => None,
+            Stream::Tls(secured) => secured.certificate.as_deref(),
+        }
+    }
+
+    /// Ready when there may be something to read.
+    pub(super) fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Stream::Tls(secured) if secured.has_more => Poll::Ready(Ok(())),
+            _ => self.socket().poll_read_ready(cx),
+        }
+    }
+
+    /// Whether the peer has closed its side, behind whatever lies unread.
+    pub(super) fn has_hung_up(&self) -> bool {
+        let ready = self.socket().ready(Interest::READABLE).now_or_never();
+        ready.is_some_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed()))
+    }
+
+    fn socket(&self) -> &TcpStream {
+        match self {
+            Stream::Clear(socket) => socket,
+            Stream::Tls(secured) => secured.stream.get_ref().0.get_ref(),
+        }
+    }
+}
+
+impl AsyncRead for Secured {
+    /// Fills all the room there is: TLS by itself hands out one record of 16 KiB at a time.
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        self.has_more = false;
+        while buf.remaining() > 0 {
+            let held = buf.filled().len();
+            let read = match Pin::new(&mut self.stream).poll_read(cx, buf) {
+                // Many peers close the socket without a word before it. Frames tell whether something is missing.
+                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+                read => read,
+            };
+            let is_end = !matches!(read, Poll::Ready(Ok(()))) || buf.filled().len() == held;
+            if is_end && held == before {
+                return read;
+            }
+            if is_end {
+                // What was read goes first. An end or an error is there the next time as well.
+                self.has_more = read.is_ready();
+                return Poll::Ready(Ok(()));
+            }
+        }
+        self.has_more = true;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Stream::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
+            Stream::Tls(secured) => Pin::new(&mut **secured).poll_read(cx, buf),
+        }
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Stream::Clear(socket) => Pin::new(socket).poll_write(cx, buf),
+            Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_write(cx, buf),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Stream::Clear(socket) => Pin::new(socket).poll_write_vectored(cx, bufs),
+            Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_write_vectored(cx, bufs),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Stream::Clear(_) => Poll::Ready(Ok(())),
+            Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Stream::Clear(socket) => Pin::new(socket).poll_shutdown(cx),
+            Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_shutdown(cx),
+        }
+    }
+}

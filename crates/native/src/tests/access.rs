@@ -1,0 +1,159 @@
+//! Who may produce: access modes, and two who want the same name.
+
+use std::time::Duration;
+
+use broker::BrokerConfig;
+use pulsar_proto::Command;
+use pulsar_proto::proto::base_command::Type;
+use pulsar_proto::proto::{self, ProducerAccessMode, ServerError};
+
+use super::super::NativeConfig;
+use super::client::{Client, Next, block, send, subscribe};
+use super::stage::on_stage;
+
+fn named(producer_id: u64, name: &str, mode: ProducerAccessMode) -> Command {
+    proto::CommandProducer {
+        topic: "t".into(),
+        producer_id,
+        request_id: 100 + producer_id,
+        producer_name: Some(name.into()),
+        producer_access_mode: Some(mode as i32),
+        ..Default::default()
+    }
+    .into()
+}
+
+/// `ready`, `queued` or the error.
+fn line(answer: Command) -> String {
+    match answer {
+        Command::ProducerSuccess(success) => {
+            let state = if success.producer_ready() { "ready" } else { "queued" };
+            format!("{} {state} {} {:?}", success.request_id, success.producer_name, success.topic_epoch)
+        }
+        Command::Error(error) => format!("{} {:?}", error.request_id, error.error()),
+        other => format!("{:?}", other.command_type()),
+    }
+}
+
+#[test]
+fn who_waits_is_told_twice() {
+    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
+        let mut client = Client::hello(stage.address).await;
+        client.say(named(1, "a", ProducerAccessMode::Exclusive)).await;
+        assert_eq!(line(client.next_command().await), "101 ready a Some(0)");
+        client.say(named(2, "b", ProducerAccessMode::Exclusive)).await;
+        assert_eq!(line(client.next_command().await), format!("102 {:?}", ServerError::ProducerFenced));
+        client.say(named(3, "c", ProducerAccessMode::Shared)).await;
+        assert_eq!(line(client.next_command().await), format!("103 {:?}", ServerError::ProducerBusy));
+        for (producer_id, name) in [(4, "d"), (5, "e")] {
+            client.say(named(producer_id, name, ProducerAccessMode::WaitForExclusive)).await;
+            assert_eq!(line(client.next_command().await), format!("10{producer_id} queued {name} None"));
+        }
+        // It no longer wants its turn.
+        let close = |producer_id| proto::CommandCloseProducer { producer_id, request_id: 7, ..Default::default() };
+        client.say(Command::CloseProducer(close(4))).await;
+        assert_eq!(client.next_type().await, Some(Type::Success));
+        client.say(Command::CloseProducer(close(1))).await;
+        let mut told = [line(client.next_command().await), line(client.next_command().await)];
+        told.sort();
+        assert_eq!(told, ["105 ready e Some(1)", "Success"]);
+        client.publish(5, 0, b"x").await;
+        assert_eq!(client.next_type().await, Some(Type::SendReceipt));
+    });
+}
+
+#[test]
+fn a_name_is_free_when_the_connection_that_has_it_is_dead() {
+    let config =
+        BrokerConfig { connection_liveness_check_timeout: Duration::from_millis(200), ..BrokerConfig::default() };
+    on_stage(config, NativeConfig::default(), async |stage| {
+        let (mut old, mut new) = (Client::hello(stage.address).await, Client::hello(stage.address).await);
+        old.say(named(1, "a", ProducerAccessMode::Shared)).await;
+        assert_eq!(line(old.next_command().await), "101 ready a None");
+        // The old one answers, and keeps its name.
+        new.say(named(2, "a", ProducerAccessMode::Shared)).await;
+        assert_eq!(old.next_type().await, Some(Type::Ping));
+        old.say(Command::Pong(proto::CommandPong {})).await;
+        assert_eq!(line(new.next_command().await), format!("102 {:?}", ServerError::ProducerBusy));
+        // It does not answer, and is gone.
+        new.say(named(3, "a", ProducerAccessMode::Shared)).await;
+        assert_eq!(old.next_type().await, Some(Type::Ping));
+        assert_eq!(line(new.next_command().await), "103 ready a None");
+        assert_eq!(old.next().await, Next::Closed);
+        new.publish(3, 0, b"x").await;
+        assert_eq!(new.next_type().await, Some(Type::SendReceipt));
+    });
+}
+
+/// Whoever is not there any more keeps nobody out: neither an exclusive consumer, nor one with ranges of keys.
+#[test]
+fn a_subscription_is_free_when_the_connection_that_has_it_is_dead() {
+    use proto::command_subscribe::SubType;
+    let config =
+        BrokerConfig { connection_liveness_check_timeout: Duration::from_millis(200), ..BrokerConfig::default() };
+    let of_type = |sub_type, consumer_id| {
+        let Command::Subscribe(mut request) = subscribe(consumer_id, "t") else { panic!("not SUBSCRIBE") };
+        request.sub_type = sub_type as i32;
+        if sub_type == SubType::KeyShared {
+            request.key_shared_meta = Some(proto::KeySharedMeta {
+                key_shared_mode: proto::KeySharedMode::Sticky as i32,
+                hash_ranges: vec![proto::IntRange { start: 0, end: 100 }],
+                ..Default::default()
+            });
+        }
+        Command::Subscribe(request)
+    };
+    for (sub_type, refusal) in
+        [(SubType::Exclusive, ServerError::ConsumerBusy), (SubType::KeyShared, ServerError::ConsumerAssignError)]
+    {
+        on_stage(config.clone(), NativeConfig::default(), async |stage| {
+            let (mut old, mut new) = (Client::hello(stage.address).await, Client::hello(stage.address).await);
+            old.say(of_type(sub_type, 1)).await;
+            assert_eq!(old.next_type().await, Some(Type::Success));
+            // On the same connection there is nobody to ask.
+            old.say(of_type(sub_type, 9)).await;
+            let Command::Error(error) = old.next_command().await else { panic!("not an error") };
+            assert_eq!(error.error(), refusal, "{}", error.message);
+            // The old one answers, and stays.
+            new.say(of_type(sub_type, 2)).await;
+            assert_eq!(old.next_type().await, Some(Type::Ping));
+            old.say(Command::Pong(proto::CommandPong {})).await;
+            let Command::Error(error) = new.next_command().await else { panic!("not an error") };
+            assert_eq!(error.error(), refusal, "{}", error.message);
+            // It does not answer, and is gone.
+            new.say(of_type(sub_type, 3)).await;
+            assert_eq!(old.next_type().await, Some(Type::Ping));
+            assert_eq!(new.next_type().await, Some(Type::Success));
+            assert_eq!(old.next().await, Next::Closed);
+        });
+    }
+}
+
+#[test]
+fn more_than_a_connection_may_have_in_flight_is_dropped_in_order() {
+    let config = BrokerConfig { max_non_persistent_pending_per_connection: 2, ..BrokerConfig::default() };
+    on_stage(config, NativeConfig::default(), async |stage| {
+        let mut client = Client::hello(stage.address).await;
+        client.open_producer(1, "non-persistent://public/default/t").await;
+        let mut burst = bytes::BytesMut::new();
+        let block = block(b"x");
+        for sequence_id in 0..100 {
+            pulsar_proto::frame::encode_payload_command(send(1, sequence_id), block.bytes().len(), &mut burst);
+            burst.extend_from_slice(block.bytes());
+        }
+        client.write(&burst).await;
+        let mut dropped = 0;
+        for sequence_id in 0..100 {
+            let Command::SendReceipt(receipt) = client.next_command().await else { panic!("not a receipt") };
+            assert_eq!(receipt.sequence_id, sequence_id);
+            let id = receipt.message_id.unwrap();
+            match (id.ledger_id, id.entry_id) {
+                (0, 0) => {}
+                (u64::MAX, u64::MAX) => dropped += 1,
+                other => panic!("receipt names {other:?}"),
+            }
+        }
+        // How many fit depends on who is faster; what came at once cannot have fitted.
+        assert!((1..=97).contains(&dropped), "{dropped} dropped");
+    });
+}

@@ -1,0 +1,53 @@
+//! How long the names and labels may be that clients choose: they are kept, and shown in statistics, metrics and the log.
+
+use pulsar_proto::Command;
+use pulsar_proto::proto::{KeyValue, ServerError};
+
+use super::replies;
+
+/// Of labels, keys and values count together.
+#[derive(Debug, Clone, Copy)]
+pub struct TextLimits {
+    /// `brokerMaxNameSize`: of topics, subscriptions, producers and consumers.
+    pub name_bytes: usize,
+    /// `brokerMaxPropertiesSize`: of a producer or a subscription.
+    pub properties_bytes: usize,
+    /// `maxConsumerMetadataSize`
+    pub consumer_metadata_bytes: usize,
+}
+
+impl Default for TextLimits {
+    fn default() -> Self {
+        Self { name_bytes: 32 << 10, properties_bytes: 512 << 10, consumer_metadata_bytes: 1024 }
+    }
+}
+
+impl TextLimits {
+    /// The answer to a producer or consumer that brings too much.
+    pub(super) fn refusal(&self, command: &Command) -> Option<Command> {
+        let bytes = |pairs: &[KeyValue]| pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
+        let (request_id, names, properties, metadata) = match command {
+            Command::Producer(it) => {
+                (it.request_id, [&*it.topic, it.producer_name(), it.initial_subscription_name()], &it.metadata, 0)
+            }
+            Command::Subscribe(it) => {
+                let names = [&*it.topic, it.consumer_name(), &*it.subscription];
+                (it.request_id, names, &it.subscription_properties, bytes(&it.metadata))
+            }
+            _ => return None,
+        };
+        let longest = names.into_iter().map(str::len).max().unwrap_or_default();
+        let sizes = [
+            (ServerError::MetadataError, "metadata has", self.consumer_metadata_bytes, metadata),
+            (ServerError::NotAllowedError, "a name (brokerMaxNameSize) has", self.name_bytes, longest),
+            (
+                ServerError::NotAllowedError,
+                "properties (brokerMaxPropertiesSize) have",
+                self.properties_bytes,
+                bytes(properties),
+            ),
+        ];
+        let (code, what, max, got) = sizes.into_iter().find(|(.., max, got)| got > max)?;
+        Some(replies::error(request_id, code, format!("{what} a max size of {max} bytes, got {got}")))
+    }
+}

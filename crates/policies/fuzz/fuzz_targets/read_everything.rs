@@ -1,0 +1,31 @@
+//! Every reader of the crate, fed with one input. Used by the fuzzer and by `tests/hostile.rs`.
+
+use policies::avro::Schema;
+use policies::events::{TopicPoliciesTable, schema};
+use policies::{Defaults, Policies, TopicPolicies};
+
+/// The first byte says what the others are read as.
+pub(crate) fn read_everything(input: &[u8]) {
+    let Some((kind, bytes)) = input.split_first() else { return };
+    match kind % 4 {
+        0 => {
+            let mut table = TopicPoliciesTable::default();
+            drop(table.apply("persistent://t/n/x", Some(bytes), schema()));
+        }
+        1 => drop(Schema::parse(bytes)),
+        // A schema that its writer chose, and a value for it.
+        2 => {
+            let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
+            let (text, value) = bytes.split_at(end);
+            let Ok(schema) = Schema::parse(text) else { return };
+            if let Ok(read) = schema.decode(value.get(1..).unwrap_or_default()) {
+                drop(schema.encode(&read));
+            }
+        }
+        _ => {
+            let of_namespace = serde_json::from_slice::<Policies>(bytes).unwrap_or_default();
+            let of_topic = serde_json::from_slice::<TopicPolicies>(bytes).unwrap_or_default();
+            drop(Defaults::default().in_namespace(&of_namespace).of_topic(&of_topic));
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Values in Avro's own JSON form, made binary. There the value of a union names its branch and a record has all its fields, so
+//! nothing has to be tried: the work follows the length of the text, also for a stranger's schema.
+
+use std::collections::HashSet;
+
+use serde_json::Value;
+
+use super::{AvroError, Kind, Named, Schema, write_bytes, write_long, wrong};
+
+/// Branches of a union and symbols of an enum, which are searched one by one.
+const MAX_CHOICES: usize = 1024;
+
+/// A schema for such values.
+pub struct AvroJson(Schema);
+
+impl AvroJson {
+    /// # Errors
+    /// It is no schema, or one with which writing would be too much work.
+    pub fn parse(schema: &[u8]) -> Result<Self, AvroError> {
+        let schema = Schema::parse(schema)?;
+        for named in &schema.named {
+            let mut seen = HashSet::new();
+            match named {
+                Named::Enum(symbols) if symbols.len() > MAX_CHOICES => return wrong("an enum has too many symbols"),
+                // One value would be written twice, at each level.
+                Named::Record(fields) if !fields.iter().all(|field| seen.insert(&field.name)) => {
+                    return wrong("a record has a field twice");
+                }
+                Named::Enum(_) | Named::Record(_) | Named::Fixed(_) => {}
+            }
+        }
+        Ok(Self(schema))
+    }
+
+    /// # Errors
+    /// The text is no JSON, or the schema does not allow the value.
+    pub fn encode(&self, text: &str) -> Result<Vec<u8>, AvroError> {
+        let value = serde_json::from_str(text).map_err(|error| AvroError(format!("it is no JSON: {error}")))?;
+        let mut bytes = Vec::new();
+        self.write(&self.0.root, &value, &mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn write(&self, kind: &Kind, value: &Value, to: &mut Vec<u8>) -> Result<(), AvroError> {
+        match (kind, value) {
+            (Kind::Union(kinds), _) if kinds.len() > MAX_CHOICES => return wrong("a union has too many branches"),
+            (Kind::Union(kinds), _) => {
+                let only = value.as_object().filter(|members| members.len() == 1).and_then(|one| one.iter().next());
+                let (name, value) = match only {
+                    Some((name, value)) => (name.as_str(), value),
+                    None if value.is_null() => ("null", value),
+                    None => return wrong(r#"the value of a union names its type, as {"int":1} does"#),
+                };
+                let named = self.0.names.get(name);
+                let Some(branch) = kinds.iter().position(|kind| is_called(kind, name, named)) else {
+                    return wrong(format!("the union has no type `{name}`"));
+                };
+                write_long(branch as i64, to);
+                self.write(&kinds[branch], value, to)?;
+            }
+            (Kind::Array(kind), Value::Array(items)) if !items.is_empty() => {
+                write_long(items.len() as i64, to);
+                items.iter().try_for_each(|item| self.write(kind, item, to))?;
+                to.push(0);
+            }
+            (Kind::Map(kind), Value::Object(members)) if !members.is_empty() => {
+                write_long(members.len() as i64, to);
+                for (name, value) in members {
+                    write_bytes(name.as_bytes(), to);
+                    self.write(kind, value, to)?;
+                }
+                to.push(0);
+            }
+            (Kind::Named(index), _) => match (&self.0.named[*index], value) {
+                (Named::Record(fields), Value::Object(members)) => {
+                    for field in fields {
+                        let Some(value) = members.get(&field.name) else {
+                            return wrong(format!("`{}` is missing", field.name));
+                        };
+                        self.write(&field.kind, value, to)
+                            .map_err(|error| AvroError(format!("{}: {error}", field.name)))?;
+                    }
+                }
+                (named, _) => self.0.write_named(named, value, to)?,
+            },
+            // What has no values inside is the same in both forms.
+            _ => self.0.write(kind, value, to)?,
+        }
+        Ok(())
+    }
+}
+
+/// `named`: the place of the type that has this name.
+fn is_called(kind: &Kind, name: &str, named: Option<&usize>) -> bool {
+    match kind {
+        Kind::Named(index) => named == Some(index),
+        Kind::Union(_) => false,
+        Kind::Null => name == "null",
+        Kind::Boolean => name == "boolean",
+        Kind::Int => name == "int",
+        Kind::Long => name == "long",
+        Kind::Float => name == "float",
+        Kind::Double => name == "double",
+        Kind::Bytes => name == "bytes",
+        Kind::String => name == "string",
+        Kind::Array(_) => name == "array",
+        Kind::Map(_) => name == "map",
+    }
+}

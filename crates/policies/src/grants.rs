@@ -1,0 +1,93 @@
+//! Who may do what in a namespace, as it lies in its policies.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::stored::Policies;
+
+/// Actions by role.
+pub type ByRole = BTreeMap<String, Vec<String>>;
+
+/// `auth_policies` in the policies of a namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Grants {
+    /// For the whole namespace.
+    #[serde(deserialize_with = "or_nothing")]
+    pub namespace_auth: ByRole,
+    /// By full topic name.
+    #[serde(deserialize_with = "or_nothing")]
+    pub destination_auth: BTreeMap<String, ByRole>,
+    /// Who may use a subscription; everybody, when nobody is named.
+    #[serde(deserialize_with = "or_nothing")]
+    pub subscription_auth_roles: BTreeMap<String, Vec<String>>,
+    /// `subscription_auth_mode` beside it: names of subscriptions begin with the role that uses them.
+    #[serde(skip)]
+    pub subscriptions_have_prefix: bool,
+}
+
+/// The member of the policies that holds them.
+pub const AUTH_POLICIES: &str = "auth_policies";
+
+/// Some tools write `null` for what is empty.
+pub(crate) fn or_nothing<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
+    Ok(Option::deserialize(from)?.unwrap_or_default())
+}
+
+impl Grants {
+    /// # Errors
+    /// They are not of the form that they must have: nobody can say who may do what, so nobody may.
+    pub fn of(policies: &Policies) -> Result<Grants, serde_json::Error> {
+        #[derive(Default, Deserialize, PartialEq)]
+        enum Mode {
+            #[default]
+            None,
+            Prefix,
+        }
+        let grants: Grants = match policies.rest.get(AUTH_POLICIES) {
+            Some(value) => Option::deserialize(value)?.unwrap_or_default(),
+            None => Grants::default(),
+        };
+        let mode = match policies.rest.get("subscription_auth_mode") {
+            Some(value) => Option::<Mode>::deserialize(value)?.unwrap_or_default(),
+            None => Mode::None,
+        };
+        Ok(Grants { subscriptions_have_prefix: mode == Mode::Prefix, ..grants })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn grants_are_read_as_they_lie_in_policies_or_not_at_all() {
+        let read = |value| Grants::of(&serde_json::from_value(value).unwrap());
+        assert_eq!(read(json!({})).unwrap(), Grants::default());
+        let nothing = json!({"auth_policies": {"namespace_auth": null}, "subscription_auth_mode": null});
+        assert_eq!(read(nothing).unwrap(), Grants::default());
+        let grants = read(json!({
+            "auth_policies": {
+                "namespace_auth": {"a": ["produce", "consume"]},
+                "destination_auth": {"persistent://t/n/x": {"b": ["consume"]}},
+                "subscription_auth_roles": {"s": ["a"]},
+            },
+            "subscription_auth_mode": "Prefix",
+        }));
+        let grants = grants.unwrap();
+        assert_eq!(grants.namespace_auth["a"], ["produce", "consume"]);
+        assert_eq!(grants.destination_auth["persistent://t/n/x"]["b"], ["consume"]);
+        assert_eq!(grants.subscription_auth_roles["s"], ["a"]);
+        assert!(grants.subscriptions_have_prefix);
+        for wrong in [
+            json!({"auth_policies": "x"}),
+            json!({"auth_policies": {"namespace_auth": {"a": "produce"}}}),
+            json!({"subscription_auth_mode": "Suffix"}),
+        ] {
+            assert!(read(wrong.clone()).is_err(), "{wrong}");
+        }
+    }
+}

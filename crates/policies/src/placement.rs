@@ -1,0 +1,88 @@
+//! On which brokers and bookies operators want namespaces to be, in the stored shape.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::grants::or_nothing;
+use crate::stored::BundlesData;
+
+/// What holds for a namespace in one cluster alone.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LocalPolicies {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bundles: Option<BundlesData>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bookie_affinity_group: Option<BookieAffinity>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace_anti_affinity_group: Option<String>,
+    pub migrated: bool,
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+impl LocalPolicies {
+    /// The anti-affinity group in the spelling in which it is compared.
+    pub fn apart(&self) -> Option<String> {
+        self.namespace_anti_affinity_group.as_deref().filter(|group| !group.is_empty()).map(str::to_lowercase)
+    }
+}
+
+/// Groups of bookies, with commas between them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BookieAffinity {
+    #[serde(rename = "bookkeeperAffinityGroupPrimary", skip_serializing_if = "Option::is_none")]
+    pub primary: Option<String>,
+    #[serde(rename = "bookkeeperAffinityGroupSecondary", skip_serializing_if = "Option::is_none")]
+    pub secondary: Option<String>,
+}
+
+/// Brokers that may fail together.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailureDomain {
+    #[serde(default, deserialize_with = "or_nothing")]
+    pub brokers: BTreeSet<String>,
+}
+
+/// Those of a cluster, by name.
+pub type IsolationPolicies = BTreeMap<String, IsolationPolicy>;
+
+/// Which brokers are kept for which namespaces, all as regular expressions.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IsolationPolicy {
+    #[serde(deserialize_with = "or_nothing")]
+    pub namespaces: Vec<String>,
+    #[serde(deserialize_with = "or_nothing")]
+    pub primary: Vec<String>,
+    #[serde(deserialize_with = "or_nothing")]
+    pub secondary: Vec<String>,
+    pub auto_failover_policy: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unload_scope: Option<UnloadScope>,
+}
+
+impl IsolationPolicy {
+    /// With fewer primary brokers the secondary ones help out. `None`: it is not said in the form that the original needs.
+    pub fn min_primaries(&self) -> Option<usize> {
+        let number = |name: &str| match &self.auto_failover_policy["parameters"][name] {
+            Value::String(text) => text.parse::<usize>().ok(),
+            other => other.as_u64()?.try_into().ok(),
+        };
+        let is_whole =
+            self.auto_failover_policy["policy_type"] == "min_available" && number("usage_threshold").is_some();
+        number("min_limit").filter(|_| is_whole)
+    }
+}
+
+/// Which namespaces are unloaded when a policy is set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UnloadScope {
+    AllMatching,
+    None,
+    #[default]
+    Changed,
+}

@@ -1,0 +1,42 @@
+//! `/admin/resourcegroups/<group>`
+
+use serde::{Deserialize, Serialize};
+
+/// Rates that all topics of the namespaces in a group share, a second. What is not above 0 does not limit.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ResourceGroup {
+    pub publish_rate_in_msgs: Option<i32>,
+    pub publish_rate_in_bytes: Option<i64>,
+    pub dispatch_rate_in_msgs: Option<i32>,
+    pub dispatch_rate_in_bytes: Option<i64>,
+    #[serde(flatten)]
+    pub rest: serde_json::Map<String, serde_json::Value>,
+}
+
+impl Default for ResourceGroup {
+    fn default() -> Self {
+        Self {
+            publish_rate_in_msgs: Some(-1),
+            publish_rate_in_bytes: Some(-1),
+            dispatch_rate_in_msgs: Some(-1),
+            dispatch_rate_in_bytes: Some(-1),
+            rest: serde_json::Map::new(),
+        }
+    }
+}
+
+impl ResourceGroup {
+    /// Takes over what another sets; -1 stands for "as before", as in the original.
+    pub fn update(&mut self, with: ResourceGroup) {
+        fn given<T: PartialEq + From<i8>>(new: Option<T>, old: &mut Option<T>) {
+            if let Some(new) = new.filter(|new| *new != T::from(-1)) {
+                *old = Some(new);
+            }
+        }
+        given(with.publish_rate_in_msgs, &mut self.publish_rate_in_msgs);
+        given(with.publish_rate_in_bytes, &mut self.publish_rate_in_bytes);
+        given(with.dispatch_rate_in_msgs, &mut self.dispatch_rate_in_msgs);
+        given(with.dispatch_rate_in_bytes, &mut self.dispatch_rate_in_bytes);
+    }
+}

@@ -1,0 +1,382 @@
+//! The JSON objects below `/admin`. Their shapes are public; what this version does not know is kept as it is.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::unknown::{Unknown, keep_unknown_members};
+
+/// A limit of the original: a negative one is none.
+fn limit<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+    let Some(number) = Option::<i64>::deserialize(from)?.filter(|number| *number >= 0) else { return Ok(None) };
+    u32::try_from(number).map(Some).map_err(serde::de::Error::custom)
+}
+
+/// A time that has always passed, if it is negative.
+fn from_0<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
+    Ok(limit(from)?.unwrap_or(0))
+}
+
+/// `/admin/clusters/<cluster>`. What this version does not know is kept.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ClusterData {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_url_tls: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub broker_service_url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub broker_service_url_tls: Option<String>,
+    #[serde(flatten)]
+    pub rest: serde_json::Map<String, serde_json::Value>,
+}
+
+/// `/loadbalance/leader`
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LeaderBroker {
+    pub broker_id: String,
+    pub service_url: String,
+}
+
+/// `/admin/policies/<tenant>`
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TenantInfo {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub admin_roles: Option<Vec<String>>,
+    pub allowed_clusters: Vec<String>,
+    #[serde(flatten)]
+    pub rest: serde_json::Map<String, serde_json::Value>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BundlesData {
+    pub boundaries: Vec<String>,
+    pub num_bundles: u32,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct AutoTopicCreationOverride {
+    pub allow_auto_topic_creation: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topic_type: Option<String>,
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
+    pub default_num_partitions: Option<u32>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct AutoSubscriptionCreationOverride {
+    pub allow_auto_subscription_creation: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RetentionPolicies {
+    pub retention_time_in_minutes: i64,
+    #[serde(rename = "retentionSizeInMB")]
+    pub retention_size_in_mb: i64,
+}
+
+/// What happens while a backlog is over its quota.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BacklogPolicy {
+    /// Producers are kept out, and their clients wait.
+    #[default]
+    ProducerRequestHold,
+    /// Producers are kept out, and their clients fail what they have to send.
+    ProducerException,
+    /// The oldest messages count as acknowledged.
+    ConsumerBacklogEviction,
+}
+
+/// How large or how old the backlog of a topic may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredBacklogQuota", into = "StoredBacklogQuota")]
+pub struct BacklogQuota {
+    /// Below 0: no limit.
+    pub limit_bytes: i64,
+    /// Up to 0: no limit.
+    pub limit_seconds: i64,
+    pub policy: BacklogPolicy,
+}
+
+impl Default for BacklogQuota {
+    /// No limits.
+    fn default() -> Self {
+        Self { limit_bytes: -1, limit_seconds: -1, policy: BacklogPolicy::default() }
+    }
+}
+
+/// What is left out is 0, as the original reads it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct StoredBacklogQuota {
+    /// The older name of the next, written beside it.
+    limit: i64,
+    limit_size: Option<i64>,
+    limit_time: i64,
+    policy: BacklogPolicy,
+}
+
+impl From<StoredBacklogQuota> for BacklogQuota {
+    fn from(stored: StoredBacklogQuota) -> Self {
+        let limit_bytes = stored.limit_size.unwrap_or(stored.limit);
+        Self { limit_bytes, limit_seconds: stored.limit_time, policy: stored.policy }
+    }
+}
+
+impl From<BacklogQuota> for StoredBacklogQuota {
+    fn from(quota: BacklogQuota) -> Self {
+        let BacklogQuota { limit_bytes, limit_seconds, policy } = quota;
+        Self { limit: limit_bytes, limit_size: Some(limit_bytes), limit_time: limit_seconds, policy }
+    }
+}
+
+/// The backlog quotas of a namespace, by type. `None`: what the broker is set to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BacklogQuotas {
+    /// Its limit in bytes counts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub destination_storage: Option<BacklogQuota>,
+    /// Its limit in seconds counts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub message_age: Option<BacklogQuota>,
+}
+
+/// Which topics of a namespace are inactive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum InactiveTopicDeleteMode {
+    #[default]
+    DeleteWhenNoSubscriptions,
+    DeleteWhenSubscriptionsCaughtUp,
+}
+
+/// Whether and when topics that nobody uses are deleted, instead of what the broker is set to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct InactiveTopicPolicies {
+    pub inactive_topic_delete_mode: InactiveTopicDeleteMode,
+    #[serde(deserialize_with = "from_0")]
+    pub max_inactive_duration_seconds: u32,
+    pub delete_while_inactive: bool,
+}
+
+/// On how many bookies a namespace's new ledgers lie, and how often cursors are written.
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PersistencePolicies {
+    pub bookkeeper_ensemble: i32,
+    pub bookkeeper_write_quorum: i32,
+    pub bookkeeper_ack_quorum: i32,
+    /// Cursor writes a second for acknowledgements without a receipt; up to 0: no limit.
+    pub managed_ledger_max_mark_delete_rate: f64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub managed_ledger_storage_class_name: Option<String>,
+}
+
+impl Default for PersistencePolicies {
+    /// What the original reads out of an object that leaves fields out.
+    fn default() -> Self {
+        Self {
+            bookkeeper_ensemble: 2,
+            bookkeeper_write_quorum: 2,
+            bookkeeper_ack_quorum: 2,
+            managed_ledger_max_mark_delete_rate: 0.0,
+            managed_ledger_storage_class_name: None,
+        }
+    }
+}
+
+/// `/admin/policies/<tenant>/<namespace>`. The fields this version acts on are typed; all others are kept as they are.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(remote = "Self", default)]
+pub struct Policies {
+    pub replication_clusters: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bundles: Option<BundlesData>,
+    #[serde(rename = "autoTopicCreationOverride", skip_serializing_if = "Option::is_none")]
+    pub auto_topic_creation_override: Option<AutoTopicCreationOverride>,
+    #[serde(rename = "autoSubscriptionCreationOverride", skip_serializing_if = "Option::is_none")]
+    pub auto_subscription_creation_override: Option<AutoSubscriptionCreationOverride>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention_policies: Option<RetentionPolicies>,
+    pub backlog_quota_map: BacklogQuotas,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inactive_topic_policies: Option<InactiveTopicPolicies>,
+    /// 0: messages do not expire.
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
+    pub message_ttl_in_seconds: Option<u32>,
+    /// Up to 0: subscriptions that nobody uses stay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subscription_expiration_time_minutes: Option<i32>,
+    /// Bytes; 0: topics are compacted only when somebody asks for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compaction_threshold: Option<i64>,
+    #[serde(rename = "deduplicationEnabled", skip_serializing_if = "Option::is_none")]
+    pub deduplication_enabled: Option<bool>,
+    /// 0: snapshots are taken after so many entries only.
+    #[serde(
+        deserialize_with = "limit",
+        rename = "deduplicationSnapshotIntervalSeconds",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub deduplication_snapshot_interval_seconds: Option<u32>,
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
+    pub max_producers_per_topic: Option<u32>,
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
+    pub max_consumers_per_topic: Option<u32>,
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
+    pub max_consumers_per_subscription: Option<u32>,
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
+    pub max_unacked_messages_per_consumer: Option<u32>,
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
+    pub max_unacked_messages_per_subscription: Option<u32>,
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
+    pub max_subscriptions_per_topic: Option<u32>,
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
+    pub max_topics_per_namespace: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub persistence: Option<PersistencePolicies>,
+    /// `Exclusive`, `Shared`, `Failover`, `Key_Shared`; empty: what the broker's settings allow.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub subscription_types_enabled: Vec<String>,
+    pub encryption_required: bool,
+    pub deleted: bool,
+    #[serde(flatten)]
+    pub rest: serde_json::Map<String, serde_json::Value>,
+    /// Inside the typed fields.
+    #[serde(skip)]
+    pub unknown: Unknown,
+}
+
+keep_unknown_members!(Policies);
+
+/// `/admin/partitioned-topics/…`
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(default)]
+pub struct PartitionedTopicMetadata {
+    pub partitions: u32,
+    pub deleted: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub properties: Option<BTreeMap<String, String>>,
+    #[serde(flatten)]
+    pub rest: serde_json::Map<String, serde_json::Value>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Through its type and back, changed on the way.
+    fn rewritten(stored: Value, change: impl FnOnce(&mut Policies)) -> Value {
+        let mut policies: Policies = serde_json::from_value(stored).unwrap();
+        change(&mut policies);
+        serde_json::to_value(&policies).unwrap()
+    }
+
+    /// What the original writes for a namespace, with -1 where a limit was taken back, and what a later version may add.
+    fn of_a_later_version() -> Value {
+        json!({
+            "replication_clusters": ["a"],
+            "backlog_quota_map": {
+                "destination_storage": {"limit": 5, "limitSize": 5, "limitTime": -1, "policy": "producer_exception", "new": 1},
+                "another_type": {"limitSize": 7},
+            },
+            "bundles": {"boundaries": ["0x00000000", "0xffffffff"], "numBundles": 1, "new": [1]},
+            "persistence": {
+                "bookkeeperEnsemble": 3, "bookkeeperWriteQuorum": 2, "bookkeeperAckQuorum": 2,
+                "managedLedgerMaxMarkDeleteRate": 0.5, "new": {"deep": true},
+            },
+            "retention_policies": {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1, "new": "x"},
+            "inactive_topic_policies": {
+                "inactiveTopicDeleteMode": "delete_when_no_subscriptions", "maxInactiveDurationSeconds": 9,
+                "deleteWhileInactive": true, "new": 1,
+            },
+            "autoTopicCreationOverride": {"allowAutoTopicCreation": true, "topicType": "partitioned", "defaultNumPartitions": 2, "new": 1},
+            "autoSubscriptionCreationOverride": {"allowAutoSubscriptionCreation": true, "new": 1},
+            "max_producers_per_topic": -1,
+            "max_consumers_per_topic": -1,
+            "max_consumers_per_subscription": -1,
+            "max_unacked_messages_per_consumer": -1,
+            "max_unacked_messages_per_subscription": -1,
+            "max_subscriptions_per_topic": -1,
+            "max_topics_per_namespace": -1,
+            "message_ttl_in_seconds": -1,
+            "deduplicationSnapshotIntervalSeconds": -1,
+            "subscription_types_enabled": [],
+            "encryption_required": false,
+            "deleted": false,
+            "quite_new": {"a": [null, 1]},
+        })
+    }
+
+    #[test]
+    fn nothing_is_lost_when_policies_are_written_again() {
+        let stored = of_a_later_version();
+        assert_eq!(rewritten(stored.clone(), |_| ()), stored);
+
+        let policies: Policies = serde_json::from_value(stored).unwrap();
+        let limits = [
+            policies.max_producers_per_topic,
+            policies.max_consumers_per_topic,
+            policies.max_consumers_per_subscription,
+            policies.max_unacked_messages_per_consumer,
+            policies.max_unacked_messages_per_subscription,
+            policies.max_subscriptions_per_topic,
+            policies.max_topics_per_namespace,
+            policies.message_ttl_in_seconds,
+            policies.deduplication_snapshot_interval_seconds,
+        ];
+        assert_eq!(limits, [None; 9], "-1 is no limit");
+    }
+
+    #[test]
+    fn what_is_changed_counts_and_the_rest_beside_it_stays() {
+        let changed = rewritten(of_a_later_version(), |policies| {
+            policies.max_producers_per_topic = Some(4);
+            policies.persistence.as_mut().unwrap().bookkeeper_ensemble = 2;
+            policies.retention_policies = None;
+            policies.backlog_quota_map.destination_storage = None;
+        });
+        let mut expected = of_a_later_version();
+        expected["max_producers_per_topic"] = json!(4);
+        expected["persistence"]["bookkeeperEnsemble"] = json!(2);
+        expected.as_object_mut().unwrap().remove("retention_policies");
+        expected["backlog_quota_map"].as_object_mut().unwrap().remove("destination_storage");
+        assert_eq!(changed, expected);
+    }
+
+    #[test]
+    fn new_policies_have_no_more_members_than_the_original_writes() {
+        let text = serde_json::to_string(&Policies::default()).unwrap();
+        assert_eq!(
+            text,
+            r#"{"replication_clusters":[],"backlog_quota_map":{},"encryption_required":false,"deleted":false}"#
+        );
+    }
+
+    #[test]
+    fn policies_that_are_no_policies_are_refused() {
+        for wrong in [
+            json!([]),
+            json!("x"),
+            json!({"max_producers_per_topic": "many"}),
+            json!({"max_producers_per_topic": 4_294_967_296_i64}),
+            json!({"persistence": 3}),
+            json!({"replication_clusters": {}}),
+        ] {
+            assert!(serde_json::from_value::<Policies>(wrong.clone()).is_err(), "{wrong}");
+        }
+    }
+}

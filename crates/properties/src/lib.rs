@@ -1,0 +1,144 @@
+//! Java properties files, read as `java.util.Properties` reads them, in whichever encoding an editor has left them.
+//!
+//! Lives here: lines, escapes and encodings. Must never know: which keys there are. Tests: beside it.
+
+use std::iter::Peekable;
+use std::str::{Chars, Lines};
+
+/// Characters that stand between a key and its value without being part of either.
+const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
+
+/// Key and value pairs in file order; the number of the first line that means nothing as the error.
+pub fn parse(bytes: &[u8]) -> Result<Vec<(String, String)>, usize> {
+    let text = text(bytes);
+    let mut lines = text.lines();
+    let mut pairs = Vec::new();
+    let mut number = 1;
+    while let Some(line) = lines.next() {
+        let (line, taken) = logical(line, &mut lines);
+        if !line.is_empty() && !line.starts_with(['#', '!']) {
+            pairs.push(pair(&line).ok_or(number)?);
+        }
+        number += taken;
+    }
+    Ok(pairs)
+}
+
+/// What a file says, with lines that end in `\n`.
+pub fn text(bytes: &[u8]) -> String {
+    // A carriage return alone ends a line, too.
+    decode(bytes).trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
+}
+
+/// What editors of Windows save begins with a mark of its encoding. Without one it is UTF-8, or the original's ISO 8859-1.
+fn decode(bytes: &[u8]) -> String {
+    let utf_16 = |unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        String::from_utf16_lossy(&units)
+    };
+    match bytes {
+        [0xff, 0xfe, ..] => utf_16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] => utf_16(u16::from_be_bytes),
+        _ => match std::str::from_utf8(bytes) {
+            Ok(text) => text.to_owned(),
+            Err(_) => bytes.iter().copied().map(char::from).collect(),
+        },
+    }
+}
+
+/// The line with those that continue it, and how many there were altogether.
+fn logical(first: &str, rest: &mut Lines<'_>) -> (String, usize) {
+    // Files that were joined have the mark of their encoding in the middle, too.
+    let mut line = first.trim_start_matches(|char: char| char.is_whitespace() || char == '\u{feff}').to_owned();
+    let mut taken = 1;
+    // A comment has no second line. An even number of backslashes at the end is a value's own.
+    let goes_on = |line: &str| line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1;
+    while !line.starts_with(['#', '!']) && goes_on(&line) {
+        line.pop();
+        let Some(next) = rest.next() else { break };
+        line.push_str(next.trim_start_matches(BLANKS));
+        taken += 1;
+    }
+    (line, taken)
+}
+
+/// `None`: there is no key, or an escape that is none.
+fn pair(line: &str) -> Option<(String, String)> {
+    let mut chars = line.chars().peekable();
+    let key = unescape(&mut chars, |char| BLANKS.contains(&char) || ['=', ':'].contains(&char))?;
+    while chars.next_if(|char| BLANKS.contains(char)).is_some() {}
+    let _separator = chars.next_if(|char| ['=', ':'].contains(char));
+    let value = unescape(&mut chars, |_| false)?;
+    let (key, value) = (key.trim(), value.trim());
+    (!key.is_empty()).then(|| (key.to_owned(), value.to_owned()))
+}
+
+/// Takes characters up to one that ends the text and is not escaped.
+fn unescape(chars: &mut Peekable<Chars<'_>>, is_end: impl Fn(char) -> bool) -> Option<String> {
+    let mut text = String::new();
+    while let Some(char) = chars.next_if(|char| !is_end(*char)) {
+        if char != '\\' {
+            text.push(char);
+            continue;
+        }
+        match chars.next() {
+            Some('t') => text.push('\t'),
+            Some('n') => text.push('\n'),
+            Some('r') => text.push('\r'),
+            Some('f') => text.push('\u{c}'),
+            Some('u') => {
+                let digits: String = chars.by_ref().take(4).collect();
+                let code = u32::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 4)?;
+                text.push(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER));
+            }
+            Some(other) => text.push(other),
+            None => {}
+        }
+    }
+    Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse;
+
+    fn check(bytes: &[u8], expected: &[(&str, &str)]) {
+        let expected = expected.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        assert_eq!(parse(bytes), Ok(expected), "{:?}", String::from_utf8_lossy(bytes));
+    }
+
+    /// The expected values are what `java.util.Properties` makes of the same lines, without blanks at their ends.
+    #[test]
+    fn lines_of_java() {
+        check(b"# comment\n! other\n\na=1\nb = two words \nc=\n", &[("a", "1"), ("b", "two words"), ("c", "")]);
+        check(
+            b"url=zk:h:2181\ncolon: x\nblank x = y\ntab\t=\t1\n  indented=2",
+            &[("url", "zk:h:2181"), ("colon", "x"), ("blank", "x = y"), ("tab", "1"), ("indented", "2")],
+        );
+        check(b"d=x,\\\n   y\\\n\t,z\nend=\\", &[("d", "x,y,z"), ("end", "")]);
+        check(b"# no second line \\\na=1\nb=\\\\\nc=2", &[("a", "1"), ("b", "\\"), ("c", "2")]);
+        check(b"a\\=b\\ c=d\\:e\\tf\\u0041\\q", &[("a=b c", "d:e\tfAq")]);
+        check(b"alone\na=1", &[("alone", ""), ("a", "1")]);
+        check(b"a=1\na=2", &[("a", "1"), ("a", "2")]);
+    }
+
+    #[test]
+    fn files_as_editors_save_them() {
+        let pairs = [("clusterName", "k\u{f6}ln"), ("maxTenants", "5")];
+        let text = "clusterName=k\u{f6}ln\nmaxTenants=5\n";
+        let utf_16: Vec<u16> = std::iter::once(0xfeff).chain(text.encode_utf16()).collect();
+        check(text.as_bytes(), &pairs);
+        check(format!("\u{feff}{text}").as_bytes(), &pairs);
+        check(text.replace('\n', "\r\n").as_bytes(), &pairs);
+        check(text.replace('\n', "\r").as_bytes(), &pairs);
+        check(b"clusterName=k\xf6ln\nmaxTenants=5\n", &pairs);
+        check(&utf_16.iter().flat_map(|unit| unit.to_le_bytes()).collect::<Vec<u8>>(), &pairs);
+        check(&utf_16.iter().flat_map(|unit| unit.to_be_bytes()).collect::<Vec<u8>>(), &pairs);
+    }
+
+    #[test]
+    fn lines_that_mean_nothing() {
+        assert_eq!(parse(b"a=1\n\n=x"), Err(3));
+        assert_eq!(parse(b"a=1,\\\n2\nb=\\u00g0"), Err(3));
+    }
+}

@@ -1,0 +1,232 @@
+//! How a connection of the binary protocol begins: who the client is, which broker it gets, and what that one is told.
+//!
+//! Each connection of a client has one to a broker: to the one that it names, or to any for its lookups.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use http_port::Listener;
+use identity::{Identity, Presented};
+use pulsar_proto::proto::{CommandConnect, CommandError, ServerError};
+use pulsar_proto::{Command, NO_REQUEST};
+use seats::{Replaced, Seat};
+use tls::ServerTls;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{Instrument as _, debug, info, info_span, warn};
+
+use crate::brokers::DialError;
+use crate::link::Link;
+use crate::{Door, Place, Shared, boxed, relay};
+
+/// For TLS, CONNECT and the check of credentials together.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(30);
+
+/// After `accept` failed (too many open files, mostly): time for connections to end.
+const ACCEPT_RETRY: Duration = Duration::from_secs(1);
+
+/// A client that was let in.
+#[derive(Clone)]
+pub(crate) struct Guest {
+    /// With its newest credentials.
+    pub(crate) connect: CommandConnect,
+    /// `None`: the proxy asks nobody.
+    pub(crate) identity: Option<Identity>,
+}
+
+/// What a client hears instead of what it has asked for.
+pub(crate) struct Refusal {
+    pub(crate) code: ServerError,
+    pub(crate) message: String,
+}
+
+impl Refusal {
+    /// Clients try again after it.
+    pub(crate) fn not_ready(message: impl Into<String>) -> Self {
+        Self { code: ServerError::ServiceNotReady, message: message.into() }
+    }
+}
+
+impl From<DialError> for Refusal {
+    fn from(error: DialError) -> Self {
+        Self::not_ready(error.to_string())
+    }
+}
+
+/// Shares connections out among the runtimes. They end when this is dropped.
+pub(crate) async fn accept(listener: Listener, shared: Arc<Shared>, runtimes: Vec<Handle>) {
+    let mut connections = JoinSet::new();
+    let mut turn = 0;
+    loop {
+        let accepted = listener.socket.accept().await.and_then(|(socket, peer)| Ok((socket.into_std()?, peer)));
+        while connections.try_join_next().is_some() {}
+        let (socket, peer) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                warn!(%error, "cannot accept a connection");
+                sleep(ACCEPT_RETRY).await;
+                continue;
+            }
+        };
+        let Ok(seat) = shared.seats.take(peer.ip()) else {
+            shared.counters.rejected.add(1);
+            continue;
+        };
+        let (shared, tls) = (Arc::clone(&shared), listener.tls.clone());
+        let serving = async move {
+            shared.counters.opened.add(1);
+            if let Err(error) = serve(socket, tls, seat, &shared).await {
+                debug!(%error, "the connection has failed");
+            }
+            shared.counters.closed.add(1);
+        };
+        // Two at a time: clients open one connection for lookups and then one that carries all their load.
+        turn = (turn + 1) % (2 * runtimes.len());
+        connections.spawn_on(boxed(serving.instrument(info_span!("connection", %peer))), &runtimes[turn / 2]);
+    }
+}
+
+async fn serve(
+    socket: std::net::TcpStream,
+    tls: Option<ServerTls>,
+    (seat, replaced): (Seat, Replaced),
+    shared: &Shared,
+) -> io::Result<()> {
+    let beginning = Box::pin(async {
+        let (client, guest) = timeout(HANDSHAKE_TIME, receive(socket, tls, shared)).await??;
+        let introduced = async {
+            let guest = guest?;
+            Ok::<_, Refusal>((guest.introduce(shared, guest.target()?.as_ref()).await?, guest))
+        };
+        io::Result::Ok((client, introduced.await))
+    });
+    // Who is replaced has been told nothing yet, so nothing is lost with the rest.
+    let (mut client, introduced) = tokio::select! {
+        biased;
+        () = replaced => return Ok(()),
+        begun = beginning => begun?,
+    };
+    match introduced {
+        Ok(_) if !seat.begin() => Ok(()),
+        Ok(((broker, welcome), guest)) => {
+            timeout(HANDSHAKE_TIME, client.say(welcome)).await??;
+            if let Err(reason) = relay::run(shared, guest, client, broker).await {
+                info!(reason, "a client was sent away");
+            }
+            Ok(())
+        }
+        Err(Refusal { code, message }) => {
+            info!(reason = message, "a client was not connected");
+            let error = CommandError { request_id: NO_REQUEST, error: code as i32, message };
+            timeout(HANDSHAKE_TIME, client.say(error.into())).await?
+        }
+    }
+}
+
+async fn receive(
+    socket: std::net::TcpStream,
+    tls: Option<ServerTls>,
+    shared: &Shared,
+) -> io::Result<(Link, Result<Guest, Refusal>)> {
+    let socket = TcpStream::from_std(socket)?;
+    socket.set_nodelay(true)?;
+    let (mut client, certificate) = match tls {
+        None => (Link::new(Box::new(socket)), None),
+        Some(tls) => {
+            let stream = tls.acceptor().accept(socket).await?;
+            let certificate = tls.peer_certificate(stream.get_ref().1);
+            (Link::new(Box::new(stream)), certificate)
+        }
+    };
+    let Command::Connect(connect) = client.hear().await? else {
+        return Err(io::Error::other("a command before CONNECT"));
+    };
+    Ok((client, Guest::admit(shared, *connect, certificate.as_deref()).await))
+}
+
+impl Guest {
+    async fn admit(shared: &Shared, connect: CommandConnect, certificate: Option<&[u8]>) -> Result<Guest, Refusal> {
+        let guest = Guest { connect, identity: None };
+        let Some(authentication) = &shared.settings.authentication else { return Ok(guest) };
+        if !guest.connect.original_principal().is_empty() {
+            let message = "a client of a proxy cannot ask for somebody else".to_owned();
+            return Err(Refusal { code: ServerError::AuthorizationError, message });
+        }
+        let presented = Presented { method: guest.method(), data: guest.connect.auth_data(), certificate };
+        match authentication.authenticator.authenticate(presented).await {
+            Ok(identity) => Ok(Guest { identity: Some(identity), ..guest }),
+            Err(reason) => {
+                info!(%reason, "a client has not proved who it is");
+                Err(Refusal { code: ServerError::AuthenticationError, message: "Failed to authenticate".to_owned() })
+            }
+        }
+    }
+
+    pub(crate) fn expires(&self) -> Option<SystemTime> {
+        self.identity.as_ref()?.expires
+    }
+
+    pub(crate) fn method(&self) -> &str {
+        self.connect.auth_method_name.as_deref().unwrap_or("none")
+    }
+
+    /// `None`: any broker will do.
+    fn target(&self) -> Result<Option<Place>, Refusal> {
+        match self.connect.proxy_to_broker_url() {
+            "" => Ok(None),
+            text => Place::parse(text).map(Some).ok_or_else(|| Refusal::not_ready("expected a broker as HOST:PORT")),
+        }
+    }
+
+    /// A connection to a broker in this client's name, and the broker's first word.
+    pub(crate) async fn introduce(&self, shared: &Shared, target: Option<&Place>) -> Result<(Link, Command), Refusal> {
+        let brokers = &shared.brokers;
+        let (place, stream) = match target {
+            Some(place) => (place.clone(), brokers.dial(&brokers.find(Door::Binary, place).await?).await?),
+            None => brokers.dial_any(Door::Binary).await?,
+        };
+        let (mut broker, connect) = (Link::new(stream), self.introduction(shared).await?);
+        let answer = timeout(shared.settings.connect_timeout, async {
+            broker.say(connect.into()).await?;
+            broker.hear().await
+        });
+        match answer.await.unwrap_or_else(|late| Err(late.into())) {
+            Ok(welcome @ Command::Connected(_)) => Ok((broker, welcome)),
+            // Proofs of several steps are between client and broker.
+            Ok(challenge @ Command::AuthChallenge(_)) if self.identity.is_none() => Ok((broker, challenge)),
+            Ok(Command::Error(error)) => {
+                Err(Refusal { code: error.error(), message: format!("the broker refuses: {}", error.message) })
+            }
+            Ok(_) => Err(Refusal::not_ready(format!("broker {place} does not answer the handshake"))),
+            Err(error) => Err(DialError::Unreachable(place, error).into()),
+        }
+    }
+
+    async fn introduction(&self, shared: &Shared) -> Result<CommandConnect, Refusal> {
+        let (Some(authentication), Some(identity)) = (&shared.settings.authentication, &self.identity) else {
+            return Ok(CommandConnect { proxy_to_broker_url: None, ..self.connect.clone() });
+        };
+        let own: Bytes = authentication.own.shown(None).await.map_err(|error| {
+            warn!(%error, "the proxy has no credentials to show");
+            Refusal::not_ready("the proxy cannot prove to brokers who it is")
+        })?;
+        let forwards = authentication.forwards_credentials;
+        Ok(CommandConnect {
+            client_version: self.connect.client_version.clone(),
+            protocol_version: self.connect.protocol_version,
+            feature_flags: self.connect.feature_flags,
+            auth_method: None,
+            auth_method_name: Some(authentication.own.method().to_owned()),
+            auth_data: Some(own),
+            original_principal: Some(identity.role.to_string()),
+            original_auth_method: forwards.then(|| self.method().to_owned()),
+            original_auth_data: forwards.then(|| String::from_utf8_lossy(self.connect.auth_data()).into_owned()),
+            proxy_version: Some(concat!("hulse-", env!("CARGO_PKG_VERSION")).to_owned()),
+            proxy_to_broker_url: None,
+        })
+    }
+}

@@ -1,0 +1,51 @@
+//! What `/metrics` tells, by the original's names.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::Sample;
+
+#[derive(Default)]
+pub(crate) struct Counters {
+    pub(crate) opened: Counter,
+    pub(crate) closed: Counter,
+    pub(crate) rejected: Counter,
+    pub(crate) frames: Counter,
+    pub(crate) bytes: Counter,
+    pub(crate) lookups: Counter,
+    pub(crate) rejected_lookups: Counter,
+    pub(crate) partition_requests: Counter,
+    pub(crate) listings: Counter,
+}
+
+#[derive(Default)]
+pub(crate) struct Counter(AtomicU64);
+
+impl Counter {
+    pub(crate) fn add(&self, count: u64) {
+        self.0.fetch_add(count, Ordering::Relaxed);
+    }
+
+    fn get(&self) -> f64 {
+        self.0.load(Ordering::Relaxed) as f64
+    }
+}
+
+impl Counters {
+    /// In Prometheus' text format.
+    pub(crate) fn page(&self, more: &[Sample]) -> String {
+        let own = [
+            // Dashboards fill their menus of proxies from it.
+            ("jvm_info", "gauge", 1.0),
+            ("pulsar_proxy_active_connections", "gauge", (self.opened.get() - self.closed.get()).max(0.0)),
+            ("pulsar_proxy_new_connections_total", "counter", self.opened.get()),
+            ("pulsar_proxy_rejected_connections_total", "counter", self.rejected.get()),
+            ("pulsar_proxy_binary_ops_total", "counter", self.frames.get()),
+            ("pulsar_proxy_binary_bytes_total", "counter", self.bytes.get()),
+            ("pulsar_proxy_lookup_requests_total", "counter", self.lookups.get()),
+            ("pulsar_proxy_rejected_lookup_requests_total", "counter", self.rejected_lookups.get()),
+            ("pulsar_proxy_partitions_metadata_requests_total", "counter", self.partition_requests.get()),
+            ("pulsar_proxy_get_topics_of_namespace_requests_total", "counter", self.listings.get()),
+        ];
+        own.iter().chain(more).map(|(name, kind, value)| format!("# TYPE {name} {kind}\n{name} {value}\n")).collect()
+    }
+}

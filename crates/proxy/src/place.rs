@@ -1,0 +1,89 @@
+//! Addresses, in one spelling, so that they can be compared.
+
+use std::fmt;
+use std::net::Ipv6Addr;
+
+/// What is spoken at a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Door {
+    Binary,
+    Web,
+}
+
+/// A host and a port. The host is a name in lower case, or an address without brackets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Place {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+}
+
+impl Door {
+    pub fn scheme(self, is_tls: bool) -> &'static str {
+        self.scheme_and_port(is_tls).0
+    }
+
+    fn scheme_and_port(self, is_tls: bool) -> (&'static str, u16) {
+        match (self, is_tls) {
+            (Door::Binary, false) => ("pulsar", 6650),
+            (Door::Binary, true) => ("pulsar+ssl", 6651),
+            (Door::Web, false) => ("http", 80),
+            (Door::Web, true) => ("https", 443),
+        }
+    }
+}
+
+impl Place {
+    /// Of `scheme://host:port,host:port`. `None`: it has another form, or another scheme than that of this door.
+    pub fn all_of(url: &str, door: Door, is_tls: bool) -> Option<Vec<Place>> {
+        let (scheme, port) = door.scheme_and_port(is_tls);
+        let hosts = url.strip_prefix(scheme)?.strip_prefix("://")?.trim_end_matches('/');
+        hosts.split(',').map(|text| Place::parse(text).or_else(|| Place::parse(&format!("{text}:{port}")))).collect()
+    }
+
+    /// The first of them.
+    pub(crate) fn of(url: &str, door: Door, is_tls: bool) -> Option<Place> {
+        Place::all_of(url, door, is_tls)?.into_iter().next()
+    }
+
+    /// Of `host:port`.
+    pub(crate) fn parse(text: &str) -> Option<Place> {
+        let (host, port) = text.rsplit_once(':')?;
+        let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+        let host = match host.trim_start_matches('[').trim_end_matches(']').parse::<Ipv6Addr>() {
+            Ok(address) => address.to_string(),
+            Err(_) if (1..=255).contains(&host.len()) && host.bytes().all(is_of_name) => host.to_ascii_lowercase(),
+            Err(_) => return None,
+        };
+        Some(Place { host, port: port.parse().ok()? })
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Place { host, port } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls() {
+        for (url, expected) in [
+            ("pulsar://Broker-1:1/", Some("broker-1:1")),
+            ("pulsar://a,b:2", Some("a:6650 b:2")),
+            ("pulsar://[0:0::1]:1,[::2]", Some("[::1]:1 [::2]:6650")),
+            ("pulsar+ssl://a:1", None),
+            ("pulsar://a:1@b:2", None),
+            ("pulsar://a:1/path", None),
+            ("pulsar://a:65536", None),
+            ("pulsar://", None),
+        ] {
+            let found = Place::all_of(url, Door::Binary, false);
+            let found = found.map(|all| all.iter().map(Place::to_string).collect::<Vec<_>>().join(" "));
+            assert_eq!(found.as_deref(), expected, "{url}");
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! Requests over HTTP: the proxy's own pages, and all others passed on to a broker, whose redirects are followed here.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use http_port::Remote;
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use crate::brokers::{Broker, DialError};
+use crate::link::Stream;
+use crate::relay::now;
+use crate::{Authentication, Door, Place, Shared, boxed};
+
+const ORIGINAL: &str = "x-original-principal";
+const METHOD: &str = "x-pulsar-auth-method-name";
+
+/// Headers that are about one connection, not about the request.
+const OF_ONE_HOP: [&str; 9] = [
+    "connection",
+    "expect",
+    "keep-alive",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+const MAX_REDIRECTS: usize = 10;
+
+/// Of answers that the proxy reads itself.
+const MAX_ANSWER_BYTES: usize = 256 << 10;
+
+struct Refusal(StatusCode, String);
+
+impl From<DialError> for Refusal {
+    fn from(error: DialError) -> Self {
+        Self(StatusCode::BAD_GATEWAY, error.to_string())
+    }
+}
+
+/// What is sent to one broker after the other.
+struct Errand {
+    method: Method,
+    /// With the query.
+    path: String,
+    headers: HeaderMap,
+    body: Bytes,
+}
+
+pub(crate) fn router(shared: Arc<Shared>) -> Router {
+    Router::new().fallback(move |request: Request| async move {
+        answer(&shared, request).await.unwrap_or_else(|Refusal(status, reason)| {
+            let body = json!({ "reason": reason }).to_string();
+            (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+        })
+    })
+}
+
+async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> {
+    let settings = &shared.settings;
+    let refuse = |status, reason: &str| Err(Refusal(status, reason.to_owned()));
+    let (mut head, body) = request.into_parts();
+    let path = head.uri.path();
+    if path == "/status.html" {
+        return match &settings.status_file {
+            Some(file) if !file.exists() => refuse(StatusCode::NOT_FOUND, "the status file does not exist"),
+            Some(_) | None => Ok("OK".into_response()),
+        };
+    }
+    let is_metrics = matches!(path, "/metrics" | "/metrics/");
+    let mut headers = end_to_end(&head.headers);
+    let expires = match settings.authentication.as_ref().filter(|one| one.guards_metrics || !is_metrics) {
+        Some(authentication) => vouch(authentication, &head, &mut headers).await?,
+        None => None,
+    };
+    let is_socket = path.starts_with("/ws/");
+    match path.split('/').nth(1) {
+        _ if is_metrics && settings.has_metrics => {
+            return Ok(shared.counters.page(&(settings.process_samples)()).into_response());
+        }
+        Some("proxy-stats") => {
+            return refuse(StatusCode::NOT_IMPLEMENTED, "statistics of single connections are not supported yet");
+        }
+        Some("ws") if !settings.web_sockets => {
+            return refuse(StatusCode::NOT_FOUND, "this proxy passes no WebSockets on (webSocketServiceEnabled)");
+        }
+        Some("admin" | "lookup" | "topics" | "ws") => {}
+        _ => return refuse(StatusCode::NOT_FOUND, "there is no such page"),
+    }
+    let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| is_socket);
+    if upgrade.is_some() {
+        headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+    }
+    headers.remove(header::CONTENT_LENGTH);
+    // The port has read it, within its limits.
+    let Ok(body) = to_bytes(body, usize::MAX).await else { return refuse(StatusCode::BAD_REQUEST, "broken body") };
+    let errand = Errand { method: head.method, path: path_of(&head.uri), headers, body };
+    let Ok(answer) = timeout(settings.http_timeout, pass_on(shared, errand)).await else {
+        let reason = "the broker has not answered in time (httpProxyTimeout); it may still carry the request out";
+        return refuse(StatusCode::GATEWAY_TIMEOUT, reason);
+    };
+    let mut answer = answer?;
+    match upgrade.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS) {
+        // It holds the client's seat, and ends with either side.
+        Some(client) => drop(tokio::spawn(boxed(tunnel(client, hyper::upgrade::on(&mut answer), expires)))),
+        None => *answer.headers_mut() = end_to_end(answer.headers()),
+    }
+    Ok(answer.map(|body| in_pieces(body, settings.http_timeout)))
+}
+
+/// Finds out who asks, and says so in `headers`. A token or password goes on to the broker, as through the original's proxy; for
+/// clients without one the proxy shows its own. Returns when the client's credentials end.
+async fn vouch(
+    authentication: &Authentication,
+    head: &Parts,
+    headers: &mut HeaderMap,
+) -> Result<Option<SystemTime>, Refusal> {
+    let remote = head.extensions.get::<Remote>();
+    let certificate = remote.and_then(|remote| remote.certificate.as_deref());
+    let identity = (authentication.of_request)(headers, certificate).await.map_err(|reason| {
+        // Without the path, which may hold a secret.
+        let from = remote.map(|remote| tracing::field::display(remote.address));
+        info!(from, %reason, "a request was refused: nobody knows who sends it");
+        Refusal(StatusCode::UNAUTHORIZED, "Authentication required".to_owned())
+    })?;
+    // Blanks at its ends would be lost on the way, and make it another role.
+    let role = HeaderValue::from_str(&identity.role).ok().filter(|_| identity.role.trim() == &*identity.role);
+    let role = role.ok_or_else(|| Refusal(StatusCode::FORBIDDEN, "the role cannot be told in a header".to_owned()))?;
+    headers.insert(ORIGINAL, role);
+    if !headers.contains_key(header::AUTHORIZATION) {
+        headers.remove(METHOD);
+        let own = authentication.own.authorization().await.map_err(|error| {
+            warn!(%error, "the proxy has no credentials to show");
+            Refusal(StatusCode::BAD_GATEWAY, "the proxy cannot prove to brokers who it is".to_owned())
+        })?;
+        if let Some(own) = own.and_then(|own| HeaderValue::from_str(&own).ok()) {
+            headers.insert(header::AUTHORIZATION, own);
+        }
+    }
+    Ok(identity.expires)
+}
+
+fn end_to_end(all: &HeaderMap) -> HeaderMap {
+    let named = all.get_all(header::CONNECTION).iter().flat_map(|list| list.to_str().unwrap_or_default().split(','));
+    let mut headers = all.clone();
+    for name in named.map(str::trim).chain(OF_ONE_HOP) {
+        headers.remove(name);
+    }
+    headers
+}
+
+fn path_of(uri: &Uri) -> String {
+    uri.path_and_query().map_or("/", |path| path.as_str()).to_owned()
+}
+
+async fn pass_on(shared: &Shared, mut errand: Errand) -> Result<Response<Incoming>, Refusal> {
+    let brokers = &shared.brokers;
+    let (mut place, mut stream) = brokers.dial_any(Door::Web).await?;
+    for _ in 0..MAX_REDIRECTS {
+        let answer = errand.send(&place, stream).await.map_err(|error| {
+            let reason = format!("broker {place} has not answered, and may have carried the request out: {error}");
+            Refusal(StatusCode::BAD_GATEWAY, reason)
+        })?;
+        let Some((there, path)) = redirect(&answer, brokers.is_tls()) else { return Ok(answer) };
+        // Brokers also send to other clusters, whose addresses anybody with the right may have entered: clients go there themselves.
+        let Some(broker) = confirm(shared, &errand, &there).await else { return Ok(answer) };
+        (stream, place, errand.path) = (brokers.dial(&broker).await?, there, path);
+    }
+    Err(Refusal(StatusCode::BAD_GATEWAY, "the brokers do not agree on who serves this".to_owned()))
+}
+
+fn redirect(answer: &Response<Incoming>, is_tls: bool) -> Option<(Place, String)> {
+    let location = answer.headers().get(header::LOCATION).filter(|_| answer.status() == StatusCode::TEMPORARY_REDIRECT);
+    let uri: Uri = location?.to_str().ok()?.parse().ok()?;
+    Some((Place::of(&format!("{}://{}", uri.scheme()?, uri.authority()?), Door::Web, is_tls)?, path_of(&uri)))
+}
+
+/// Without a metadata store the cluster is asked, with the client's rights: for the owner of the topic, or else for its brokers.
+async fn confirm(shared: &Shared, errand: &Errand, place: &Place) -> Option<Broker> {
+    let brokers = &shared.brokers;
+    let known = brokers.find(Door::Web, place).await.ok();
+    if known.is_some() || brokers.has_store() {
+        return known;
+    }
+    for path in lookup_path(&errand.path).into_iter().chain(["/admin/v2/brokers".to_owned()]) {
+        let Some((asked, answer)) = errand.ask(shared, path).await else { continue };
+        let owner = brokers.place(Door::Web, answer["httpUrl"].as_str(), answer["httpUrlTls"].as_str());
+        let mut listed = answer.as_array().into_iter().flatten().filter_map(|id| Place::parse(id.as_str()?));
+        // The list has ports in clear text. That for TLS is believed if it is the one that the operator has named.
+        let is_tls_port = brokers.is_tls() && place.port == asked.port;
+        if owner.as_ref() == Some(place) || listed.any(|one| one == *place || is_tls_port && one.host == place.host) {
+            brokers.named(Door::Web, place);
+            break;
+        }
+    }
+    brokers.find(Door::Web, place).await.ok()
+}
+
+/// Of the topic that a request is about.
+fn lookup_path(path: &str) -> Option<String> {
+    let rest = path.strip_prefix("/admin/v2/").or(path.strip_prefix("/topics/"))?;
+    let parts: Vec<&str> = rest.split('?').next()?.split('/').collect();
+    let [kind, tenant, namespace, topic, rest @ ..] = &parts[..] else { return None };
+    let domain = match *kind {
+        "persistent" | "schemas" => "persistent",
+        "non-persistent" => kind,
+        _ => return None,
+    };
+    let partition = if let ["partitions", index] = rest { format!("-partition-{index}") } else { String::new() };
+    Some(format!("/lookup/v2/topic/{domain}/{tenant}/{namespace}/{topic}{partition}"))
+}
+
+impl Errand {
+    async fn send(&self, place: &Place, stream: Stream) -> io::Result<Response<Incoming>> {
+        let mut request = hyper::Request::new(Full::new(self.body.clone()));
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = self.path.parse().map_err(io::Error::other)?;
+        *request.headers_mut() = self.headers.clone();
+        request.headers_mut().insert(header::HOST, place.to_string().parse().map_err(io::Error::other)?);
+        let mut settings = hyper::client::conn::http1::Builder::new();
+        // The Java client finds the properties of a message only under headers that are spelled as the broker spells them.
+        let handshake = settings.preserve_header_case(true).max_buf_size(128 << 10).handshake(TokioIo::new(stream));
+        let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
+        // It ends when the answer is read or dropped, and whoever reads hears of its failure.
+        tokio::spawn(boxed(async { drop(connection.with_upgrades().await) }));
+        sender.send_request(request).await.map_err(io::Error::other)
+    }
+
+    /// A question of the proxy's own, in the name of the same client: who has answered, and what.
+    async fn ask(&self, shared: &Shared, path: String) -> Option<(Place, Value)> {
+        let mut headers = HeaderMap::new();
+        for name in ["authorization", METHOD, ORIGINAL] {
+            if let Some(value) = self.headers.get(name) {
+                headers.insert(name, value.clone());
+            }
+        }
+        let (place, stream) = shared.brokers.dial_any(Door::Web).await.ok()?;
+        let answer = Errand { method: Method::GET, path, headers, body: Bytes::new() }.send(&place, stream).await;
+        let answer = answer.ok().filter(|answer| answer.status() == StatusCode::OK)?;
+        let body = to_bytes(Body::new(answer.into_body()), MAX_ANSWER_BYTES).await.ok()?;
+        Some((place, serde_json::from_slice(&body).ok()?))
+    }
+}
+
+/// As fast as the client takes them.
+fn in_pieces(body: Incoming, patience: Duration) -> Body {
+    Body::from_stream(futures_util::stream::try_unfold(body, move |mut body| async move {
+        let frame = timeout(patience, body.frame()).await?.transpose().map_err(io::Error::other)?;
+        io::Result::Ok(frame.and_then(|frame| frame.into_data().ok()).map(|piece| (piece, body)))
+    }))
+}
+
+async fn tunnel(client: OnUpgrade, broker: OnUpgrade, expires: Option<SystemTime>) {
+    let left = expires.map(|end| end.duration_since(now()).unwrap_or_default());
+    let (Ok(client), Ok(broker)) = (client.await, broker.await) else { return };
+    let halves = |side| tokio::io::split(Box::new(TokioIo::new(side)) as Stream);
+    let ((mut from_client, mut to_client), (mut from_broker, mut to_broker)) = (halves(client), halves(broker));
+    // WebSockets say farewell before either side ends, so nothing is lost with the other direction.
+    tokio::select! {
+        _ = tokio::io::copy(&mut from_client, &mut to_broker) => {}
+        _ = tokio::io::copy(&mut from_broker, &mut to_client) => {}
+        // A broker that asks nobody for credentials would go on.
+        () = sleep(left.unwrap_or_default()), if left.is_some() => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::lookup_path;
+
+    #[test]
+    fn the_topic_of_a_request() {
+        for (path, topic) in [
+            ("/admin/v2/persistent/t/n/x/stats?a=/b", Some("persistent/t/n/x")),
+            ("/admin/v2/non-persistent/t/n/x?force=true", Some("non-persistent/t/n/x")),
+            ("/admin/v2/schemas/t/n/x/schema", Some("persistent/t/n/x")),
+            ("/topics/persistent/t/n/x/partitions/2", Some("persistent/t/n/x-partition-2")),
+            ("/admin/v2/persistent/t/n", None),
+            ("/admin/v2/namespaces/t/n/unload", None),
+        ] {
+            assert_eq!(lookup_path(path), topic.map(|topic| format!("/lookup/v2/topic/{topic}")), "{path}");
+        }
+    }
+}

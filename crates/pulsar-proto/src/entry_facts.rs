@@ -1,0 +1,165 @@
+//! What a broker looks at in a stored entry before it sends it on, read once for all who get it.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use crate::entry_metadata::prefix_len;
+use crate::frame::metadata_range;
+use crate::hash::murmur3;
+use crate::message_metadata::MetadataPeek;
+
+/// The same for every subscription. Made without allocating, and small enough to be copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EntryFacts {
+    /// At least 1.
+    pub messages: u32,
+    /// Where the client's block begins, behind the broker's metadata.
+    pub block_at: u32,
+    /// By the producer's clock; `None` for an entry that cannot be understood.
+    pub publish_time_ms: Option<u64>,
+    /// Not to be delivered before, in Unix milliseconds.
+    pub deliver_at_ms: Option<u64>,
+    pub chunk: Option<Chunk>,
+    /// The payload is a batch, even of one message.
+    pub is_batch: bool,
+    /// Servers speak to each other with these; no consumer sees them.
+    pub is_marker: bool,
+    /// It counts only if its transaction is committed.
+    pub is_transactional: bool,
+}
+
+/// One part of a message that was too large for an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Chunk {
+    /// The message, by the hash of its id. Only for comparing within a process.
+    pub message: u64,
+    pub is_last: bool,
+}
+
+/// The key of an entry that cannot be understood.
+const NO_KEY: &[u8] = b"NONE_KEY";
+
+impl EntryFacts {
+    /// An entry that cannot be understood counts as one message: its consumer must learn that it exists.
+    pub fn of(entry: &[u8]) -> EntryFacts {
+        let block_at = prefix_len(entry).unwrap_or(0);
+        let unknown = EntryFacts {
+            messages: 1,
+            block_at: block_at as u32,
+            publish_time_ms: None,
+            deliver_at_ms: None,
+            chunk: None,
+            is_batch: false,
+            is_marker: false,
+            is_transactional: false,
+        };
+        let Some(peek) = peek(&entry[block_at..]) else { return unknown };
+        EntryFacts {
+            messages: peek.messages(),
+            // Clients write a signed time: one before 1970 is the earliest, not the latest.
+            publish_time_ms: Some(u64::try_from(peek.publish_time_ms as i64).unwrap_or(0)),
+            deliver_at_ms: peek.deliver_at_time_ms.and_then(|time| u64::try_from(time).ok()),
+            chunk: match (peek.uuid, peek.chunk_id, peek.num_chunks_from_msg) {
+                (Some(uuid), Some(index), Some(count)) => Some(Chunk::new(uuid, index, count)),
+                _ => None,
+            },
+            is_batch: peek.is_batch(),
+            is_marker: peek.marker_type.is_some(),
+            is_transactional: peek.txnid_most_bits.is_some() && peek.txnid_least_bits.is_some(),
+            ..unknown
+        }
+    }
+}
+
+impl Chunk {
+    /// `index` of `count` chunks of the message with this id.
+    pub fn new(uuid: &str, index: i32, count: i32) -> Chunk {
+        let mut hasher = DefaultHasher::new();
+        uuid.hash(&mut hasher);
+        Chunk { message: hasher.finish(), is_last: index >= count - 1 }
+    }
+}
+
+/// The hash that decides the consumer of an entry on a Key_Shared subscription. Not among the [`EntryFacts`], because most
+/// subscriptions have no use for it.
+pub fn key_hash(entry: &[u8]) -> u32 {
+    let block_at = prefix_len(entry).unwrap_or(0);
+    match peek(&entry[block_at..]) {
+        Some(peek) => murmur3(&peek.sticky_key()),
+        None => murmur3(NO_KEY),
+    }
+}
+
+fn peek(block: &[u8]) -> Option<MetadataPeek<'_>> {
+    MetadataPeek::parse(&block[metadata_range(block).ok()?]).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PayloadBlock;
+    use crate::entry_metadata::EntryPrefix;
+    use crate::proto::MessageMetadata;
+
+    fn plain() -> MessageMetadata {
+        MessageMetadata {
+            producer_name: "p".into(),
+            sequence_id: 7,
+            publish_time: 1_700_000_000_000,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn facts_are_those_of_the_metadata() {
+        let unknown = EntryFacts::of(b"whatever");
+        let one = EntryFacts { publish_time_ms: Some(1_700_000_000_000), ..unknown };
+        assert_eq!((unknown.messages, unknown.publish_time_ms, unknown.is_marker), (1, None, false));
+        for (metadata, expected) in [
+            (plain(), one),
+            (
+                MessageMetadata { num_messages_in_batch: Some(5), ..plain() },
+                EntryFacts { messages: 5, is_batch: true, ..one },
+            ),
+            (MessageMetadata { num_messages_in_batch: Some(-5), ..plain() }, EntryFacts { is_batch: true, ..one }),
+            (MessageMetadata { marker_type: Some(21), ..plain() }, EntryFacts { is_marker: true, ..one }),
+            (
+                MessageMetadata { txnid_most_bits: Some(0), txnid_least_bits: Some(0), ..plain() },
+                EntryFacts { is_transactional: true, ..one },
+            ),
+            (MessageMetadata { deliver_at_time: Some(9), ..plain() }, EntryFacts { deliver_at_ms: Some(9), ..one }),
+            (MessageMetadata { deliver_at_time: Some(-9), ..plain() }, one),
+            (MessageMetadata { publish_time: -9i64 as u64, ..plain() }, EntryFacts { publish_time_ms: Some(0), ..one }),
+            (
+                MessageMetadata { uuid: Some("u".into()), chunk_id: Some(2), num_chunks_from_msg: Some(3), ..plain() },
+                EntryFacts { chunk: Some(Chunk { is_last: true, ..Chunk::new("u", 0, 3) }), ..one },
+            ),
+        ] {
+            let block = PayloadBlock::build(&metadata, b"payload").into_bytes();
+            assert_eq!(EntryFacts::of(&block), expected, "{metadata:?}");
+            let prefix = EntryPrefix::new(1, 2);
+            let entry = [prefix.as_bytes(), &block].concat();
+            let block_at = prefix.as_bytes().len() as u32;
+            assert_eq!(EntryFacts::of(&entry), EntryFacts { block_at, ..expected }, "{metadata:?} with a prefix");
+        }
+    }
+
+    #[test]
+    fn the_key_is_hashed_as_the_original_does() {
+        for (metadata, key) in [
+            (MessageMetadata { partition_key: Some("key-1".into()), ..plain() }, &b"key-1"[..]),
+            (
+                MessageMetadata {
+                    partition_key: Some("x".into()),
+                    ordering_key: Some(b"key".to_vec().into()),
+                    ..plain()
+                },
+                b"key",
+            ),
+            (plain(), b"p-7"),
+        ] {
+            let entry = [EntryPrefix::new(1, 2).as_bytes(), PayloadBlock::build(&metadata, b"").bytes()].concat();
+            assert_eq!(key_hash(&entry), murmur3(key), "{metadata:?}");
+        }
+        assert_eq!(key_hash(b"whatever"), murmur3(b"NONE_KEY"));
+    }
+}

@@ -1,0 +1,96 @@
+//! Attempts that are refused when there are too many.
+
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::time::Duration;
+
+use rustc_hash::FxHashMap;
+
+use crate::rate::Rate;
+
+/// So many are counted apart in a period; attempts of more than these are let through.
+const MAX_COUNTED: usize = 100_000;
+
+/// How often each of many has tried something in the present period, which begins anew for all of them at once.
+#[derive(Debug)]
+pub struct Attempts {
+    rate: Option<Rate>,
+    ends: Duration,
+    /// By a hash that nobody outside can foresee.
+    made: FxHashMap<u64, u64>,
+    hasher: RandomState,
+}
+
+impl Attempts {
+    pub fn new(rate: Option<Rate>) -> Self {
+        Self { rate, ends: Duration::ZERO, made: FxHashMap::default(), hasher: RandomState::new() }
+    }
+
+    /// Whether `who` may do it once more.
+    pub fn allow(&mut self, now: Duration, who: &impl Hash) -> bool {
+        let Some(rate) = self.rate else { return true };
+        if now >= self.ends {
+            self.made = FxHashMap::default();
+            self.ends = now + rate.period();
+        }
+        let who = self.hasher.hash_one(who);
+        if self.made.len() >= MAX_COUNTED && !self.made.contains_key(&who) {
+            return true;
+        }
+        let made = self.made.entry(who).or_default();
+        let allowed = *made < rate.amount();
+        *made += u64::from(allowed);
+        allowed
+    }
+
+    /// A new period begins with another rate.
+    pub fn set(&mut self, rate: Option<Rate>) {
+        if self.rate != rate {
+            (self.rate, self.ends) = (rate, Duration::ZERO);
+            self.made = FxHashMap::default();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each step is a second, who tries then (`.`: nobody), and whether he may (capital letter).
+    fn check(attempts: &mut Attempts, steps: &str, expected: &str) {
+        let mut seen = String::new();
+        for (second, who) in steps.chars().enumerate() {
+            let allowed = who != '.' && attempts.allow(Duration::from_secs(second as u64), &who);
+            seen.push(if allowed { who.to_ascii_uppercase() } else { who });
+        }
+        assert_eq!(seen, expected);
+    }
+
+    #[test]
+    fn each_may_try_so_often_in_a_period() {
+        check(&mut Attempts::new(None), "aaaaaa", "AAAAAA");
+        check(&mut Attempts::new(Rate::new(2, 5)), "aaaabaaaa.a", "AAaaBAAaa.A");
+        check(&mut Attempts::new(Rate::new(1, 2)), "ababab", "ABABAB");
+        check(&mut Attempts::new(Rate::new(1, 3)), "aaaaaa", "AaaAaa");
+    }
+
+    #[test]
+    fn another_rate_counts_anew() {
+        let mut attempts = Attempts::new(Rate::new(1, 1000));
+        check(&mut attempts, "aa", "Aa");
+        attempts.set(Rate::new(1, 1000));
+        check(&mut attempts, "a", "a");
+        attempts.set(Rate::new(2, 1000));
+        check(&mut attempts, "aaa", "AAa");
+        attempts.set(None);
+        check(&mut attempts, "aaa", "AAA");
+    }
+
+    #[test]
+    fn memory_is_bounded_and_nobody_is_refused_for_it() {
+        let mut attempts = Attempts::new(Rate::new(1, 1000));
+        let now = Duration::from_secs(1);
+        assert!((0..2 * MAX_COUNTED).all(|who| attempts.allow(now, &who)));
+        assert_eq!(attempts.made.len(), MAX_COUNTED);
+        assert!(!attempts.allow(now, &0_usize));
+    }
+}

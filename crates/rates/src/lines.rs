@@ -1,0 +1,315 @@
+//! What senders under limits have to say while they rest.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustc_hash::FxHashMap;
+
+use crate::limit::Limit;
+use crate::pace::Pace;
+
+/// A line for each sender that is under limits: what it sends stays in order, and holds nobody else up.
+///
+/// Invariant: a line with something in it has exactly one valid entry in `due`.
+#[derive(Debug)]
+pub struct Lines<T> {
+    thread: usize,
+    lines: FxHashMap<u64, Line<T>>,
+    due: BinaryHeap<Reverse<(Duration, u64)>>,
+    held: usize,
+    held_bytes: usize,
+    /// Of all senders, the last to go on.
+    last_rest: Duration,
+}
+
+#[derive(Debug)]
+struct Line<T> {
+    pace: Pace,
+    held: VecDeque<Held<T>>,
+    /// Of its valid entry.
+    due: Option<Duration>,
+}
+
+#[derive(Debug)]
+struct Held<T> {
+    item: T,
+    messages: u64,
+    bytes: usize,
+}
+
+impl<T> Lines<T> {
+    /// `thread`: as in [`Limit::charge`].
+    pub fn new(thread: usize) -> Self {
+        Self {
+            thread,
+            lines: FxHashMap::default(),
+            due: BinaryHeap::new(),
+            held: 0,
+            held_bytes: 0,
+            last_rest: Duration::ZERO,
+        }
+    }
+
+    /// Nobody is under limits.
+    pub fn is_empty(&self) -> bool {
+        self.lines.is_empty()
+    }
+
+    /// How much is held.
+    pub fn held(&self) -> usize {
+        self.held
+    }
+
+    pub fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+
+    /// Whether something of this sender is held.
+    pub fn holds(&self, sender: u64) -> bool {
+        self.lines.get(&sender).is_some_and(|line| !line.held.is_empty())
+    }
+
+    /// Until when any of the senders rests; `None`: none does.
+    pub fn rests_until(&self, now: Duration) -> Option<Duration> {
+        Some(self.last_rest).filter(|until| *until > now)
+    }
+
+    /// Puts a sender under these limits instead of those before, or tells it that theirs have changed.
+    pub fn set_limits(&mut self, sender: u64, limits: Arc<[Arc<Limit>]>) {
+        let is_free = limits.is_empty();
+        match self.lines.get_mut(&sender) {
+            None if is_free => {}
+            None => _ = self.lines.insert(sender, Line { pace: Pace::new(limits), held: VecDeque::new(), due: None }),
+            Some(line) if is_free && line.held.is_empty() => _ = self.lines.remove(&sender),
+            Some(line) => {
+                line.pace.set_limits(limits);
+                if line.due.is_some() {
+                    line.schedule(sender, &mut self.due);
+                }
+            }
+        }
+        self.last_rest = self.lines.values().map(|line| line.pace.until()).max().unwrap_or_default();
+    }
+
+    /// Whether the sender may pass this on now, which is charged then. If not, it is to be given to [`Self::hold`].
+    pub fn passes(&mut self, now: Duration, sender: u64, messages: u64, bytes: usize) -> bool {
+        let Some(line) = self.lines.get_mut(&sender) else { return true };
+        let passes = line.held.is_empty() && line.pace.rests_until(now).is_none();
+        if passes {
+            line.pace.charge(now, self.thread, messages, bytes as u64);
+            self.last_rest = self.last_rest.max(line.pace.until());
+        }
+        passes
+    }
+
+    /// Keeps what did not pass until [`Self::next`] brings it.
+    pub fn hold(&mut self, sender: u64, item: T, messages: u64, bytes: usize) {
+        let line = self.lines.get_mut(&sender).expect("only what is under limits does not pass");
+        line.held.push_back(Held { item, messages, bytes });
+        (self.held, self.held_bytes) = (self.held + 1, self.held_bytes + bytes);
+        if line.due.is_none() {
+            line.pace.note_wait();
+            line.schedule(sender, &mut self.due);
+        }
+    }
+
+    /// When [`Self::next`] has something again; `None`: nothing is held.
+    pub fn due(&self) -> Option<Duration> {
+        self.due.peek().map(|Reverse((due, _))| *due)
+    }
+
+    /// The next that may pass now, and whose it is.
+    pub fn next(&mut self, now: Duration) -> Option<(u64, T)> {
+        while let Some(Reverse((due, sender))) = self.due.peek().copied().filter(|Reverse((due, _))| *due <= now) {
+            let Some(line) = self.lines.get_mut(&sender).filter(|line| line.due == Some(due)) else {
+                self.due.pop();
+                continue;
+            };
+            if line.pace.rests_until(now).is_some() {
+                self.due.pop();
+                line.schedule(sender, &mut self.due);
+                continue;
+            }
+            let Held { item, messages, bytes } = line.held.pop_front().expect("only lines with something are due");
+            line.pace.charge(now, self.thread, messages, bytes as u64);
+            self.last_rest = self.last_rest.max(line.pace.until());
+            (self.held, self.held_bytes) = (self.held - 1, self.held_bytes - bytes);
+            if line.held.is_empty() {
+                self.due.pop();
+                (line.due, line.held) = (None, VecDeque::new());
+                if line.pace.is_free() {
+                    self.lines.remove(&sender);
+                }
+            }
+            return Some((sender, item));
+        }
+        None
+    }
+
+    /// The sender leaves. What is in its line is returned, and charged as if it had passed: others wait for it then.
+    pub fn leave(&mut self, now: Duration, sender: u64) -> Vec<T> {
+        let Some(mut line) = self.remove(sender) else { return Vec::new() };
+        let pass = |Held { item, messages, bytes }| {
+            line.pace.charge(now, self.thread, messages, bytes as u64);
+            item
+        };
+        line.held.into_iter().map(pass).collect()
+    }
+
+    /// The sender is gone, and what is in its line with it. Answers how many, and how many bytes, that were.
+    pub fn forget(&mut self, sender: u64) -> (usize, usize) {
+        let held = self.remove(sender).map(|line| line.held).unwrap_or_default();
+        (held.len(), held.iter().map(|held| held.bytes).sum())
+    }
+
+    fn remove(&mut self, sender: u64) -> Option<Line<T>> {
+        let line = self.lines.remove(&sender)?;
+        self.held -= line.held.len();
+        self.held_bytes -= line.held.iter().map(|held| held.bytes).sum::<usize>();
+        Some(line)
+    }
+}
+
+impl<T> Line<T> {
+    /// A second entry makes the first one void.
+    fn schedule(&mut self, sender: u64, due: &mut BinaryHeap<Reverse<(Duration, u64)>>) {
+        let until = self.pace.until();
+        if self.due != Some(until) {
+            self.due = Some(until);
+            due.push(Reverse((until, sender)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{Rate, Rates};
+
+    fn limits(messages: i64) -> Arc<[Arc<Limit>]> {
+        let rates = Rates { messages: Rate::per_second(messages), bytes: None };
+        if rates.is_limited() { [Arc::new(Limit::new(rates))].into() } else { [].into() }
+    }
+
+    fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(100 + seconds)
+    }
+
+    /// Sends one message of 10 bytes.
+    fn send(lines: &mut Lines<char>, now: Duration, sender: u64, message: char) -> bool {
+        let passes = lines.passes(now, sender, 1, 10);
+        if !passes {
+            lines.hold(sender, message, 1, 10);
+        }
+        passes
+    }
+
+    fn released(lines: &mut Lines<char>, now: Duration) -> String {
+        std::iter::from_fn(|| lines.next(now)).map(|(sender, message)| format!("{sender}{message}")).collect()
+    }
+
+    #[test]
+    fn who_rests_holds_nobody_else_up() {
+        let mut lines = Lines::new(0);
+        lines.set_limits(1, limits(1));
+        lines.set_limits(2, limits(2));
+        let now = seconds(0);
+        let mut passed = String::new();
+        for (sender, message) in "1a 1b 1c 1d 2a 2b 2c 2d 2e 3a 3b".split(' ').map(|send| send.split_at(1)) {
+            if send(&mut lines, now, sender.parse().unwrap(), message.parse().unwrap()) {
+                passed += &format!("{sender}{message}");
+            }
+        }
+        // What is left of a second is not enough for a message, but it may make debt.
+        assert_eq!(passed, "1a1b2a2b2c3a3b");
+        assert_eq!((lines.held(), lines.held_bytes(), lines.due()), (4, 40, Some(now + Duration::from_millis(500))));
+        assert_eq!((lines.rests_until(now), lines.holds(2), lines.holds(3)), (Some(seconds(1)), true, false));
+        assert_eq!(released(&mut lines, now), "");
+        assert_eq!(released(&mut lines, now + Duration::from_millis(500)), "2d");
+        assert_eq!(released(&mut lines, seconds(1)), "1c2e");
+        assert_eq!(released(&mut lines, seconds(2)), "1d");
+        assert_eq!((lines.held(), lines.held_bytes(), lines.due()), (0, 0, None));
+        assert_eq!((lines.rests_until(seconds(2)), lines.rests_until(seconds(3))), (Some(seconds(3)), None));
+    }
+
+    #[test]
+    fn other_limits_count_at_once() {
+        let mut lines = Lines::new(0);
+        let now = seconds(0);
+        for sender in [1, 2] {
+            lines.set_limits(sender, limits(1));
+            for message in "abcdef".chars() {
+                send(&mut lines, now, sender, message);
+            }
+        }
+        lines.set_limits(1, limits(3));
+        assert_eq!(lines.rests_until(now), Some(seconds(1)));
+        assert_eq!(released(&mut lines, now), "1c1d1e1f");
+        lines.set_limits(2, limits(0));
+        assert!(!send(&mut lines, now, 2, 'g'), "it may not overtake");
+        assert_eq!(released(&mut lines, now), "2c2d2e2f2g");
+        assert!(send(&mut lines, now, 2, 'h') && !lines.is_empty());
+        lines.set_limits(1, limits(0));
+        assert!(lines.is_empty());
+    }
+
+    #[test]
+    fn who_leaves_takes_everything_along_and_owes_it() {
+        let (mut lines, now) = (Lines::new(0), seconds(0));
+        let limits = limits(1);
+        for sender in [1, 2] {
+            lines.set_limits(sender, limits.clone());
+            for message in "abc".chars() {
+                send(&mut lines, now, sender, message);
+            }
+        }
+        assert_eq!(lines.leave(now, 1), ['c']);
+        assert_eq!(limits[0].paid_at(), seconds(3));
+        assert_eq!((lines.forget(2), lines.held(), lines.held_bytes()), ((2, 20), 0, 0));
+        assert_eq!((limits[0].paid_at(), limits[0].waits()), (seconds(3), 2));
+        assert_eq!((released(&mut lines, seconds(100)), lines.is_empty()), (String::new(), true));
+        assert!(lines.leave(now, 1).is_empty() && send(&mut lines, now, 1, 'd'));
+    }
+
+    proptest! {
+        /// Whatever limits come and go: each sender's messages pass in order, and all of them.
+        #[test]
+        fn nothing_is_lost_or_reordered(steps in prop::collection::vec((0_u64..4, 0_u8..8, 0_i64..50), 1..300)) {
+            let mut lines = Lines::new(0);
+            let (mut now, mut sent, mut passed) = (seconds(0), [0; 4], [0; 4]);
+            for (sender, step, number) in steps {
+                match step {
+                    0 => lines.set_limits(sender, limits(number)),
+                    1 => now += Duration::from_millis(number as u64 * 20),
+                    _ => {
+                        let message = (sender, sent[sender as usize]);
+                        sent[sender as usize] += 1;
+                        if lines.passes(now, sender, 1, 1) {
+                            prop_assert_eq!(passed[sender as usize], message.1);
+                            passed[sender as usize] += 1;
+                        } else {
+                            lines.hold(sender, message, 1, 1);
+                        }
+                    }
+                }
+                while let Some((sender, message)) = lines.next(now) {
+                    prop_assert_eq!((sender, passed[sender as usize]), message);
+                    passed[sender as usize] += 1;
+                }
+                let held = sent.iter().sum::<i32>() - passed.iter().sum::<i32>();
+                prop_assert_eq!((lines.held(), lines.held_bytes()), (held as usize, held as usize));
+                prop_assert!(held == 0 || lines.due().is_some_and(|due| due > now));
+            }
+            while let Some(due) = lines.due() {
+                while let Some((sender, _)) = lines.next(due) {
+                    passed[sender as usize] += 1;
+                }
+            }
+            prop_assert_eq!(sent, passed);
+        }
+    }
+}

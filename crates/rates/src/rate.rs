@@ -1,0 +1,85 @@
+//! What operators decide.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+/// So many in each period, and as many at once after a pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rate {
+    amount: NonZeroU64,
+    period: Duration,
+}
+
+impl Rate {
+    /// As policies and configuration have it: without a positive amount there is no limit, and a period lasts at least a second.
+    pub fn new(amount: i64, period_seconds: i64) -> Option<Self> {
+        let amount = NonZeroU64::new(u64::try_from(amount).ok()?)?;
+        let period = Duration::from_secs(period_seconds.clamp(1, MAX_PERIOD_SECONDS).unsigned_abs());
+        Some(Self { amount, period })
+    }
+
+    pub fn per_second(amount: i64) -> Option<Self> {
+        Self::new(amount, 1)
+    }
+
+    /// The same with so many more a second.
+    #[must_use]
+    pub fn plus(self, per_second: f64) -> Self {
+        let more = (per_second.max(0.0) * self.period.as_secs_f64()).round() as u64;
+        Self { amount: self.amount.saturating_add(more), period: self.period }
+    }
+
+    pub fn amount(self) -> u64 {
+        self.amount.get()
+    }
+
+    pub fn period(self) -> Duration {
+        self.period
+    }
+}
+
+/// A month: nobody means more, and sums of periods stay far from the end of time.
+const MAX_PERIOD_SECONDS: i64 = 31 * 24 * 3600;
+
+/// Limits of one kind of traffic; `None`: none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Rates {
+    pub messages: Option<Rate>,
+    pub bytes: Option<Rate>,
+}
+
+impl Rates {
+    pub const NONE: Self = Self { messages: None, bytes: None };
+
+    pub fn is_limited(&self) -> bool {
+        self.messages.is_some() || self.bytes.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_added_is_for_the_whole_period() {
+        let rate = Rate::new(10, 5).unwrap();
+        assert_eq!([0.0, -1.0, 2.1, f64::NAN].map(|more| rate.plus(more).amount()), [10, 10, 21, 10]);
+    }
+
+    #[test]
+    fn only_a_positive_amount_is_a_limit() {
+        for (amount, period_seconds, expected) in [
+            (-1, 1, None),
+            (0, 1, None),
+            (i64::MIN, 1, None),
+            (1, 1, Some((1, 1))),
+            (10, 30, Some((10, 30))),
+            (10, 0, Some((10, 1))),
+            (10, -5, Some((10, 1))),
+            (i64::MAX, i64::MAX, Some((i64::MAX as u64, 2_678_400))),
+        ] {
+            let rate = Rate::new(amount, period_seconds).map(|rate| (rate.amount(), rate.period().as_secs()));
+            assert_eq!(rate, expected, "{amount} in {period_seconds} s");
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! The schemas of all topics: asked for, registered, checked, deleted.
+
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaCompatibility, SchemaPlace, SchemaType, SchemaVersion};
+use bytes::Bytes;
+use ledger::Ledgers;
+use metadata::MetadataStore;
+use sha2::{Digest as _, Sha256};
+
+use super::rules;
+use super::storage::{Appended, Located, SchemaStorage};
+
+pub struct SchemaRegistry {
+    storage: SchemaStorage,
+}
+
+/// What a new version of a schema has to fulfil.
+#[derive(Clone, Copy, Debug)]
+pub struct SchemaRules {
+    pub compatibility: SchemaCompatibility,
+    /// Producers may bring new versions.
+    pub auto_update: bool,
+}
+
+fn incompatible(message: impl Into<String>) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::IncompatibleSchema, message)
+}
+
+impl SchemaRegistry {
+    pub fn new(store: Arc<dyn MetadataStore>, ledgers: Arc<Ledgers>) -> Self {
+        Self { storage: SchemaStorage::new(store, ledgers) }
+    }
+
+    /// A version by its number, or the newest one. With a schema all its versions are deleted.
+    pub async fn version(&self, id: &str, version: Option<i64>) -> Result<Option<SchemaVersion>, BrokerError> {
+        let Some(found) = self.storage.locate(id).await? else { return Ok(None) };
+        let from = version.unwrap_or(found.newest().version);
+        let mut asked = None;
+        for place in found.places().into_iter().filter(|place| place.version >= from) {
+            let read = self.storage.read(id, place).await?;
+            if read.deleted {
+                return Ok(None);
+            }
+            asked = asked.or(Some(read).filter(|read| read.version == from));
+        }
+        Ok(asked)
+    }
+
+    /// The versions since the last deletion, oldest first.
+    pub async fn versions(&self, id: &str) -> Result<Vec<SchemaVersion>, BrokerError> {
+        let Some(found) = self.storage.locate(id).await? else { return Ok(Vec::new()) };
+        let mut all = self.read_all(id, &found).await?;
+        let dead = all.len() - alive(&all).len();
+        Ok(all.split_off(dead))
+    }
+
+    pub async fn places(&self, id: &str) -> Result<Vec<SchemaPlace>, BrokerError> {
+        Ok(self.storage.locate(id).await?.map_or_else(Vec::new, |found| found.places()))
+    }
+
+    async fn read_all(&self, id: &str, found: &Located) -> Result<Vec<SchemaVersion>, BrokerError> {
+        let mut all = Vec::new();
+        for place in found.places() {
+            all.push(self.storage.read(id, place).await?);
+        }
+        Ok(all)
+    }
+
+    /// The version that has this definition.
+    pub async fn find(&self, id: &str, schema: &Schema) -> Result<Option<i64>, BrokerError> {
+        check_data(schema)?;
+        Ok(same(&self.versions(id).await?, schema))
+    }
+
+    /// The version that has this definition, which is registered if need be. Durable on return.
+    ///
+    /// # Errors
+    /// `InvalidSchema`; `IncompatibleSchema`: the rules do not allow it.
+    pub async fn put(&self, id: &str, schema: &Schema, allowed: SchemaRules) -> Result<i64, BrokerError> {
+        check_data(schema)?;
+        loop {
+            let found = self.storage.locate(id).await?;
+            let all = match &found {
+                Some(found) => self.read_all(id, found).await?,
+                None => Vec::new(),
+            };
+            let alive = alive(&all);
+            if let Some(version) = same(alive, schema) {
+                return Ok(version);
+            }
+            if !allowed.auto_update {
+                return Err(incompatible("Schema not found and schema auto updating is disabled."));
+            }
+            rules::may_follow(alive, schema, allowed.compatibility).map_err(incompatible)?;
+            let hash = Bytes::copy_from_slice(&Sha256::digest(&schema.data));
+            let new = SchemaVersion { version: 0, registered_ms: now_ms(), deleted: false, schema: schema.clone() };
+            if let Appended::Version(version) = self.storage.append(id, found.as_ref(), &new, hash).await? {
+                tracing::info!(schema = id, version, kind = schema.kind.name(), "schema registered");
+                return Ok(version);
+            }
+        }
+    }
+
+    /// Whether a new version would be allowed.
+    pub async fn may_follow(
+        &self,
+        id: &str,
+        schema: &Schema,
+        strategy: SchemaCompatibility,
+    ) -> Result<bool, BrokerError> {
+        check_data(schema)?;
+        Ok(rules::may_follow(&self.versions(id).await?, schema, strategy).is_ok())
+    }
+
+    /// # Errors
+    /// `IncompatibleSchema`: a consumer with this schema could not read what is in the topic, or there is no schema.
+    pub async fn check_consumer(
+        &self,
+        id: &str,
+        schema: &Schema,
+        strategy: SchemaCompatibility,
+    ) -> Result<(), BrokerError> {
+        check_data(schema)?;
+        let alive = self.versions(id).await?;
+        if alive.is_empty() {
+            return Err(incompatible("Topic does not have schema to check"));
+        }
+        rules::may_consume(&alive, schema, strategy).map_err(incompatible)
+    }
+
+    /// Marks the schema as deleted: what comes next has the number behind the mark's. The number of the mark; `None` without a
+    /// schema.
+    pub async fn mark_deleted(&self, id: &str) -> Result<Option<i64>, BrokerError> {
+        loop {
+            let Some(found) = self.storage.locate(id).await? else { return Ok(None) };
+            if self.storage.read(id, found.newest()).await?.deleted {
+                return Ok(None);
+            }
+            let nothing = Schema { kind: SchemaType::None, data: Bytes::new(), properties: Default::default() };
+            let mark = SchemaVersion { version: 0, registered_ms: now_ms(), deleted: true, schema: nothing };
+            let appended = self.storage.append(id, Some(&found), &mark, Bytes::new()).await?;
+            if let Appended::Version(version) = appended {
+                return Ok(Some(version));
+            }
+        }
+    }
+
+    /// Removes all versions. The newest one's number; `None` without a schema.
+    pub async fn delete(&self, id: &str) -> Result<Option<i64>, BrokerError> {
+        let newest = self.storage.locate(id).await?.map(|found| found.newest().version);
+        self.storage.delete(id).await?;
+        Ok(newest)
+    }
+}
+
+fn check_data(schema: &Schema) -> Result<(), BrokerError> {
+    rules::validate(schema).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidSchema, why))
+}
+
+/// The versions since the last deletion.
+fn alive(all: &[SchemaVersion]) -> &[SchemaVersion] {
+    let from = all.iter().rposition(|version| version.deleted).map_or(0, |deleted| deleted + 1);
+    &all[from..]
+}
+
+fn same(all: &[SchemaVersion], schema: &Schema) -> Option<i64> {
+    all.iter().find(|version| rules::is_same(&version.schema, schema)).map(|version| version.version)
+}
+
+/// For a person's eyes only: nothing is decided by it.
+#[expect(clippy::disallowed_methods, reason = "the registry is a shell; the time is shown, not used")]
+fn now_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64)
+}

@@ -1,0 +1,216 @@
+//! Schemas on disk: a locator in the metadata store, and a ledger of one entry for each version.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bookkeeper_proto::{EntryId, LedgerId};
+use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaPlace, SchemaType, SchemaVersion, metadata_error};
+use bytes::Bytes;
+use ledger::Ledgers;
+use metadata::{Expected, MetadataStore};
+use parking_lot::Mutex;
+use prost::Message;
+
+use super::formats::{IndexEntry, KeyValuePair, PositionInfo, SchemaEntry, SchemaInfo, SchemaLocator};
+
+/// Bytes of schemas kept in memory. What a ledger holds never changes, so nothing here gets old.
+const MAX_CACHED_BYTES: usize = 16 << 20;
+
+/// Estimate of what a cached schema takes beside its data.
+const CACHED_OVERHEAD: usize = 512;
+
+pub(super) struct SchemaStorage {
+    store: Arc<dyn MetadataStore>,
+    ledgers: Arc<Ledgers>,
+    cache: Mutex<Cache>,
+}
+
+#[derive(Default)]
+struct Cache {
+    by_ledger: HashMap<i64, Arc<SchemaInfo>>,
+    bytes: usize,
+}
+
+/// The versions of a schema, as a reader found them.
+pub(super) struct Located {
+    locator: SchemaLocator,
+    node_version: i64,
+}
+
+impl Located {
+    pub(super) fn places(&self) -> Vec<SchemaPlace> {
+        self.locator.index.iter().map(place).collect()
+    }
+
+    pub(super) fn newest(&self) -> SchemaPlace {
+        place(&self.locator.info)
+    }
+}
+
+fn place(entry: &IndexEntry) -> SchemaPlace {
+    SchemaPlace { version: entry.version, ledger: entry.position.ledger_id, entry: entry.position.entry_id }
+}
+
+/// What became of an attempt to add a version.
+pub(super) enum Appended {
+    Version(i64),
+    /// Somebody else was faster, or deleted the schema: look again.
+    Raced,
+}
+
+impl SchemaStorage {
+    pub(super) fn new(store: Arc<dyn MetadataStore>, ledgers: Arc<Ledgers>) -> Self {
+        Self { store, ledgers, cache: Mutex::default() }
+    }
+
+    pub(super) async fn locate(&self, id: &str) -> Result<Option<Located>, BrokerError> {
+        let path = path_of(id);
+        let Some(node) = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))? else {
+            return Ok(None);
+        };
+        let locator = SchemaLocator::decode(node.value).map_err(|error| broken(id, &error.to_string()))?;
+        Ok(Some(Located { locator, node_version: node.stat.version }))
+    }
+
+    /// One version of those that were found.
+    pub(super) async fn read(&self, id: &str, place: SchemaPlace) -> Result<SchemaVersion, BrokerError> {
+        let info = self.info(id, place).await?;
+        let kind = SchemaType::from_wire(info.kind - 1).ok_or_else(|| broken(id, "unknown type"))?;
+        let properties = info.props.iter().map(|pair| (pair.key.clone(), pair.value.clone())).collect();
+        Ok(SchemaVersion {
+            version: place.version,
+            registered_ms: info.timestamp,
+            deleted: info.deleted,
+            schema: Schema { kind, data: info.schema.clone(), properties },
+        })
+    }
+
+    async fn info(&self, id: &str, place: SchemaPlace) -> Result<Arc<SchemaInfo>, BrokerError> {
+        if let Some(known) = self.cache.lock().by_ledger.get(&place.ledger) {
+            return Ok(known.clone());
+        }
+        let entry = EntryId(place.entry);
+        let read = self.ledgers.read(LedgerId(place.ledger), entry, entry, usize::MAX).await;
+        let views = read.map_err(|error| broken(id, &error.to_string()))?;
+        let payload = views.first().map(|view| view.payload()).unwrap_or_default();
+        let decoded = SchemaEntry::decode(payload).and_then(|entry| SchemaInfo::decode(entry.schema_data));
+        let info = Arc::new(decoded.map_err(|error| broken(id, &error.to_string()))?);
+        let mut cache = self.cache.lock();
+        let bytes = info.schema.len() + CACHED_OVERHEAD;
+        if cache.bytes + bytes > MAX_CACHED_BYTES {
+            *cache = Cache::default();
+        }
+        if cache.by_ledger.insert(place.ledger, info.clone()).is_none() {
+            cache.bytes += bytes;
+        }
+        Ok(info)
+    }
+
+    /// Adds a version behind those found. `hash`: SHA-256 of the data. Durable on return.
+    pub(super) async fn append(
+        &self,
+        id: &str,
+        found: Option<&Located>,
+        new: &SchemaVersion,
+        hash: Bytes,
+    ) -> Result<Appended, BrokerError> {
+        let Schema { kind, data, properties } = &new.schema;
+        let info = SchemaInfo {
+            schema_id: id.to_owned(),
+            user: String::new(),
+            kind: kind.wire() + 1,
+            // The cache must not hold the buffer of a whole connection.
+            schema: Bytes::copy_from_slice(data),
+            timestamp: new.registered_ms,
+            deleted: new.deleted,
+            props: properties
+                .iter()
+                .map(|(key, value)| KeyValuePair { key: key.clone(), value: value.clone() })
+                .collect(),
+        };
+        let version = found.map_or(0, |found| found.locator.info.version + 1);
+        let nowhere = PositionInfo { ledger_id: -1, entry_id: -1 };
+        let index = match found {
+            Some(found) => found.locator.index.clone(),
+            None => vec![IndexEntry { version, position: nowhere, hash: hash.clone() }],
+        };
+        let entry = SchemaEntry { schema_data: info.encode_to_vec().into(), index };
+        let ledger = self.write(id, entry.encode_to_vec().into()).await?;
+
+        let added = IndexEntry { version, position: PositionInfo { ledger_id: ledger.0, entry_id: 0 }, hash };
+        let mut index = found.map_or_else(Vec::new, |found| found.locator.index.clone());
+        index.push(added.clone());
+        let value = SchemaLocator { info: added, index }.encode_to_vec().into();
+        let expected = found.map_or(Expected::Absent, |found| Expected::Version(found.node_version));
+        let path = path_of(id);
+        match self.store.put(&path, value, expected).await {
+            Ok(_) => Ok(Appended::Version(version)),
+            Err(error) if error.is_bad_version() => {
+                self.drop_ledger(ledger).await;
+                Ok(Appended::Raced)
+            }
+            Err(error) => {
+                // Unless it may have taken effect, nobody knows the ledger.
+                if !error.is_outcome_unknown() {
+                    self.drop_ledger(ledger).await;
+                }
+                Err(metadata_error(&path, error))
+            }
+        }
+    }
+
+    /// Removes every trace. Idempotent.
+    pub(super) async fn delete(&self, id: &str) -> Result<(), BrokerError> {
+        let path = path_of(id);
+        loop {
+            let Some(found) = self.locate(id).await? else { return Ok(()) };
+            // First of all, so that nobody is led to a ledger that is gone.
+            match self.store.delete(&path, Expected::Version(found.node_version)).await {
+                Ok(()) => {
+                    for place in found.places() {
+                        self.cache.lock().by_ledger.remove(&place.ledger);
+                        self.drop_ledger(LedgerId(place.ledger)).await;
+                    }
+                    return Ok(());
+                }
+                Err(error) if error.is_bad_version() || error.is_not_found() => {}
+                Err(error) => return Err(metadata_error(&path, error)),
+            }
+        }
+    }
+
+    async fn drop_ledger(&self, ledger: LedgerId) {
+        if let Err(error) = self.ledgers.delete(ledger).await {
+            tracing::warn!(%ledger, %error, "cannot delete the ledger of a schema; it stays as garbage");
+        }
+    }
+
+    /// Makes a ledger that holds this entry and no more. Durable and closed on return.
+    async fn write(&self, id: &str, payload: Bytes) -> Result<LedgerId, BrokerError> {
+        let failed = |error: &dyn std::fmt::Display| {
+            BrokerError::new(BrokerErrorKind::Persistence, format!("cannot write schema `{id}`: {error}"))
+        };
+        let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+        let custom = [("application", text("pulsar")), ("component", text("schema")), ("pulsar/schemaId", text(id))];
+        let custom = custom.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        let mut written = self.ledgers.write(custom).await.map_err(|error| failed(&error))?;
+        let ledger = written.ledger();
+        let added = written.add(payload).map(drop).map_err(|error| failed(&error));
+        let closed = written.close().await.map(drop).map_err(|error| failed(&error));
+        match added.and(closed) {
+            Ok(()) => Ok(ledger),
+            Err(error) => {
+                self.drop_ledger(ledger).await;
+                Err(error)
+            }
+        }
+    }
+}
+
+fn path_of(id: &str) -> String {
+    format!("/schemas/{id}")
+}
+
+fn broken(id: &str, why: &str) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::Metadata, format!("cannot read schema `{id}`: {why}"))
+}

@@ -1,0 +1,138 @@
+//! Draws the plan of a seed.
+
+use std::time::Duration;
+
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use topics::SubscriptionType;
+
+use super::super::machine::Crash;
+use super::super::plan::{Cut, Fault, Plan as Surroundings, PlannedFault};
+use super::super::weather::Weather;
+use super::plan::{Acks, Plan, Step, SubscriptionPlan, TopicPlan, Work};
+use crate::streams::stream;
+
+/// The time in which steps and faults begin: several sessions long.
+const SPAN_MS: u64 = 25_000;
+
+impl Plan {
+    /// The history of a seed.
+    pub fn draw(seed: u64) -> Plan {
+        let mut shape = stream(seed, "shape of brokers");
+        let (brokers, bookies) = (shape.random_range(2..=3), shape.random_range(3..=4));
+        let weather = Weather {
+            delay_us: *[200, 1_000, 5_000].choose(&mut shape).expect("a choice"),
+            stragglers: *[0.0, 0.05].choose(&mut shape).expect("a choice"),
+            breaks: *[0.0, 0.0, 0.01].choose(&mut shape).expect("a choice"),
+            metadata_failures: *[0.0, 0.0, 0.1].choose(&mut shape).expect("a choice"),
+            patience: Duration::from_millis(*[200, 1_000].choose(&mut shape).expect("a choice")),
+        };
+        let moments: Vec<Duration> = (0..shape.random_range(1..=4)).map(|_| ms(2_000..SPAN_MS, &mut shape)).collect();
+        let topics: Vec<TopicPlan> = (0..shape.random_range(1..=2)).map(|_| draw_topic(&mut shape)).collect();
+        let steps = draw_steps(&mut stream(seed, "work of brokers"), &moments, &topics);
+        let faults = draw_faults(&mut stream(seed, "faults of brokers"), &moments, brokers, bookies);
+        let around =
+            Surroundings { seed, clients: brokers, bookies, weather, steps: Vec::new(), faults, planted: None };
+        Plan { around, shards: shape.random_range(1..=2), topics, steps, planted: None }
+    }
+}
+
+fn ms(range: std::ops::Range<u64>, rng: &mut SmallRng) -> Duration {
+    Duration::from_micros(rng.random_range(range.start * 1_000..range.end * 1_000))
+}
+
+/// Close to one of the moments at which much happens at once.
+fn near(moments: &[Duration], rng: &mut SmallRng) -> Duration {
+    let moment = *moments.choose(rng).expect("there is at least one");
+    match rng.random_range(0..4) {
+        0 => ms(500..SPAN_MS, rng),
+        1 => moment + ms(0..3_000, rng),
+        _ => moment + ms(0..50, rng),
+    }
+}
+
+fn draw_topic(rng: &mut SmallRng) -> TopicPlan {
+    let subscriptions = (0..rng.random_range(1..=2)).map(|_| {
+        let kinds = [
+            SubscriptionType::Exclusive,
+            SubscriptionType::Shared,
+            SubscriptionType::Failover,
+            SubscriptionType::KeyShared,
+        ];
+        let kind = *kinds.choose(rng).expect("a choice");
+        let is_ordered = matches!(kind, SubscriptionType::Exclusive | SubscriptionType::Failover);
+        let consumers = if kind == SubscriptionType::Exclusive { 1 } else { rng.random_range(1..=3) };
+        let acks = match rng.random_range(0..3) {
+            0 => Acks::WithoutReceipts,
+            1 if is_ordered => Acks::Cumulative,
+            _ => Acks::WithReceipts,
+        };
+        SubscriptionPlan { kind, consumers, acks, permits: *[2, 10, 100].choose(rng).expect("a choice") }
+    });
+    let subscriptions = subscriptions.collect();
+    TopicPlan {
+        keeps_all: rng.random_bool(0.7),
+        deduplicates: rng.random_bool(0.3),
+        producers: rng.random_range(1..=2),
+        subscriptions,
+    }
+}
+
+fn draw_steps(rng: &mut SmallRng, moments: &[Duration], topics: &[TopicPlan]) -> Vec<Step> {
+    let mut steps = Vec::new();
+    let links: usize = topics.iter().map(TopicPlan::links).sum();
+    for (topic, plan) in topics.iter().enumerate() {
+        for producer in 0..plan.producers {
+            for _ in 0..rng.random_range(5..25) {
+                let work = Work::Publish { topic, producer, messages: rng.random_range(1..=4) };
+                steps.push(Step { at: near(moments, rng), work });
+            }
+        }
+        for _ in 0..rng.random_range(0..=3) {
+            steps.push(Step { at: near(moments, rng), work: Work::Unload { topic } });
+        }
+        if rng.random_bool(0.2) {
+            steps.push(Step { at: near(moments, rng), work: Work::Close { topic } });
+        }
+        if rng.random_bool(0.2) {
+            steps.push(Step { at: near(moments, rng), work: Work::TakeAway { topic } });
+        }
+    }
+    for _ in 0..rng.random_range(0..=3) {
+        steps.push(Step { at: near(moments, rng), work: Work::Disconnect { link: rng.random_range(0..links) } });
+    }
+    steps.sort_by_key(|step| step.at);
+    steps
+}
+
+fn draw_faults(rng: &mut SmallRng, moments: &[Duration], brokers: usize, bookies: usize) -> Vec<PlannedFault> {
+    let mut faults = Vec::new();
+    // Each kind is on or off: what happens always hides what happens with it only now and then.
+    for kind in 0..8 {
+        let times = if rng.random_bool(0.3) { rng.random_range(1..=2) } else { 0 };
+        for _ in 0..times {
+            let (client, bookie) = (rng.random_range(0..brokers), rng.random_range(0..bookies));
+            let fault = match kind {
+                0 => Fault::ClientStops { client },
+                1 => Fault::NoMetadata { client },
+                2 => Fault::ClientIsKilled { client },
+                3 => Fault::Crash { bookie, crash: Crash::Kill },
+                4 => Fault::Crash { bookie, crash: Crash::PowerLoss { after: rng.random_range(0..12) } },
+                5 => Fault::DiskFails { bookie, after: rng.random_range(0..12) },
+                6 => {
+                    let cut = *[Cut::Both, Cut::ToBookies, Cut::ToClients].choose(rng).expect("a choice");
+                    let cut_off = (0..bookies).filter(|_| rng.random_bool(0.6)).collect();
+                    Fault::Partition { clients: vec![client], bookies: cut_off, cut }
+                }
+                _ => Fault::Disconnect { client, bookie },
+            };
+            // What happens to brokers matters when it takes as long as their sessions.
+            let longest =
+                *if kind < 3 { [500, 5_000, 12_000] } else { [50, 500, 3_000] }.choose(rng).expect("a choice");
+            faults.push(PlannedFault { at: near(moments, rng), lasts: ms(1..longest, rng), fault });
+        }
+    }
+    faults.sort_by_key(|fault| fault.at);
+    faults
+}

@@ -1,0 +1,239 @@
+//! A broker's process: the product's shards and ownership on the history's clock.
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bookkeeper_proto::DigestType;
+use broker_types::{BrokerConfig, Bundle, Bundles, Namespace, SharedLimits};
+use ledger::Quorums;
+use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig, Now};
+use metadata::{MemoryStore, MetadataStore};
+use policies::{Defaults, Policies, RetentionPolicies};
+use pulsar_proto::TopicName;
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use tenancy::{NamespaceEphemeralData, OwnershipShell};
+use tokio::sync::{mpsc, oneshot};
+use topics::{Command, Env, Ground, Mailbox, OutboundBudget, ProducerNames, PublishLatencies, Retired, run_shard};
+
+use super::super::agenda::{Agenda, Event, Moment};
+use super::super::client::Client;
+use super::super::network::Network;
+use super::super::planted::Planted as AroundLedgers;
+use super::super::scene::Scene;
+use super::super::tasks::Tasks;
+use super::history::Ended;
+use super::plan::{Plan, TopicPlan};
+use super::planted::Misled;
+use super::promises::Life;
+use crate::streams::stream;
+
+/// How long the metadata store keeps what belongs to a broker that it does not hear of.
+pub(super) const SESSION: Duration = Duration::from_secs(6);
+
+pub(super) struct Process {
+    pub(super) life: Life,
+    /// Its ways to bookies and metadata.
+    pub(super) client: Client,
+    pub(super) ownership: Arc<OwnershipShell>,
+    pub(super) shards: Arc<[Arc<Mailbox>]>,
+    pub(super) outbound: Arc<OutboundBudget>,
+    pub(super) tasks: Tasks<Ended>,
+    /// Tasks that tasks have begun.
+    born: Births,
+    /// What counts for its topics where no policy says anything.
+    pub defaults: Defaults,
+}
+
+type Births = Rc<RefCell<Vec<Pin<Box<dyn Future<Output = ()>>>>>>;
+
+/// What the shards of a broker stand on.
+struct Place {
+    broker: usize,
+    agenda: Agenda,
+    started: Moment,
+    born: Births,
+}
+
+/// The wall clock of all brokers when a history begins.
+const BEGAN_MS: u64 = 1_700_000_000_000;
+
+impl Ground for Place {
+    type Sleep = Pin<Box<dyn Future<Output = ()>>>;
+
+    fn now(&self) -> Now {
+        let now = self.agenda.now();
+        let unix_ms = BEGAN_MS + now.as_millis() as u64;
+        let since = now - self.started;
+        Now { unix_ms, monotonic_ms: since.as_millis() as u64, monotonic_us: since.as_micros() as u64 }
+    }
+
+    fn sleep(&self, time: Duration) -> Self::Sleep {
+        let (wake, alarm) = oneshot::channel();
+        self.agenda.after(time, Event::Alarm { client: self.broker, wake });
+        Box::pin(async move {
+            // Nobody wakes it when the history is over; nor does anybody go on with it.
+            let _ = alarm.await;
+        })
+    }
+
+    fn sleep_again(&self, mut sleep: Pin<&mut Self::Sleep>, time: Duration) {
+        sleep.set(self.sleep(time));
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.born.borrow_mut().push(Box::pin(task));
+    }
+}
+
+impl Process {
+    pub(super) fn start(plan: &Plan, life: Life, scene: &Scene, network: &Network, session: MemoryStore) -> Process {
+        session.set_session_timeout(SESSION);
+        let mut client = Client::start(&plan.around, life, scene, network, session);
+        let mut rng = stream(plan.around.seed, ("settings of brokers", life));
+        let config = config(&mut rng);
+        let quorums = if plan.around.bookies > 3 { (3, 3, 2) } else { (2, 2, 2) };
+        let quorums = Quorums::new(quorums.0, quorums.1, quorums.2).expect("valid sizes");
+        let misleads = |planted: &AroundLedgers| planted.misleads_recoveries();
+        let store: Arc<dyn MetadataStore> = match plan.planted {
+            Some(planted) => Arc::new(Misled::new(client.store.clone(), planted)),
+            None => client.store.clone(),
+        };
+        let context = Context {
+            metadata: store.clone(),
+            ledgers: client.ledgers_with(quorums, plan.around.planted.filter(misleads)),
+            digest: DigestType::Crc32c,
+            config: Arc::new(ledger_config(&mut rng)),
+            cache: Arc::new(CacheBudget::new(*[0, 2_000, 1 << 20].choose(&mut rng).expect("a choice"))),
+        };
+        let shards: Arc<[Arc<Mailbox>]> = (0..plan.shards).map(|_| Arc::default()).collect();
+        let outbound = Arc::new(OutboundBudget::new(1 << 20, shards.clone()));
+        let us = NamespaceEphemeralData { native_url: url(life.0), ..NamespaceEphemeralData::default() };
+        let ownership = Arc::new(OwnershipShell::new(store, &us, shards.clone()));
+        let mut process = Process {
+            life,
+            client,
+            ownership,
+            shards,
+            outbound,
+            defaults: config.policies(),
+            tasks: Tasks::default(),
+            born: Births::default(),
+        };
+        let names = Arc::new(ProducerNames::new("sim", life.0 as u64));
+        // Nobody deletes a topic because it is not used.
+        let (retired, _) = mpsc::channel::<Retired>(1);
+        for (index, mailbox) in process.shards.iter().enumerate() {
+            let env = Env {
+                config: config.clone(),
+                mailbox: mailbox.clone(),
+                producer_names: names.clone(),
+                outbound: process.outbound.clone(),
+                limits: SharedLimits::default(),
+                shard: index,
+                retired: retired.clone(),
+                publishes: PublishLatencies::default(),
+            };
+            let agenda = scene.agenda.clone();
+            let place = Place { broker: life.0, started: agenda.now(), agenda, born: process.born.clone() };
+            let shard = run_shard(index, process.shards.len(), env, context.clone(), place);
+            process.tasks.spawn(life.0, async move {
+                shard.await;
+                Ended::Shard
+            });
+        }
+        let (agenda, broker) = (scene.agenda.clone(), life.0);
+        let sleep = move |time| {
+            let agenda = agenda.clone();
+            async move { agenda.pause(broker, time).await }
+        };
+        process.spawn(process.ownership.clone().follow_session(sleep));
+        process.spawn(process.ownership.clone().follow_nodes());
+        process
+    }
+
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.born.borrow_mut().push(Box::pin(task));
+    }
+
+    /// Lets tasks begin that others have begun. Answers whether there were any.
+    pub(super) fn deliver(&mut self) -> bool {
+        let born = std::mem::take(&mut *self.born.borrow_mut());
+        let are_some = !born.is_empty();
+        for task in born {
+            self.tasks.spawn(self.life.0, async move {
+                task.await;
+                Ended::Nothing
+            });
+        }
+        are_some
+    }
+
+    /// As the product's brokers do it.
+    pub(super) fn shard_of(&self, topic: &TopicName) -> &Arc<Mailbox> {
+        &self.shards[topic.bundle_hash() as usize % self.shards.len()]
+    }
+
+    pub(super) fn close_topic(&self, topic: TopicName) {
+        // Nobody waits for it.
+        let (reply, _) = oneshot::channel();
+        self.shard_of(&topic).post(Command::Unload { topic, reply });
+    }
+}
+
+pub(super) fn url(broker: usize) -> String {
+    format!("pulsar://broker-{broker}:6650")
+}
+
+/// The broker with that address.
+pub(super) fn broker_at(url: &str) -> Option<usize> {
+    url.strip_prefix("pulsar://broker-")?.strip_suffix(":6650")?.parse().ok()
+}
+
+pub(super) fn topic_name(topic: usize) -> TopicName {
+    TopicName::parse(&format!("persistent://sim/namespace-{topic}/topic")).expect("a valid name")
+}
+
+pub(super) fn namespace(plan: &TopicPlan) -> Namespace {
+    let everything = RetentionPolicies { retention_time_in_minutes: -1, retention_size_in_mb: -1 };
+    let policies = Policies {
+        retention_policies: plan.keeps_all.then_some(everything),
+        deduplication_enabled: Some(plan.deduplicates),
+        ..Policies::default()
+    };
+    Namespace::new(policies, Bundles::even(1), SharedLimits::default())
+}
+
+pub(super) fn bundle(topic: usize) -> Bundle {
+    let topic = topic_name(topic);
+    Bundles::even(1).of(topic.namespace_str(), topic.bundle_hash())
+}
+
+/// Numbers so small that limits are met.
+fn config(rng: &mut impl Rng) -> BrokerConfig {
+    BrokerConfig {
+        cluster: "sim".into(),
+        dispatcher_max_read_entries: rng.random_range(2..20),
+        dispatcher_max_round_robin_entries: rng.random_range(1..5),
+        max_unacked_messages_per_consumer: rng.random_bool(0.3).then_some(5),
+        inactive_topics: None,
+        backlog_quota_check_interval: None,
+        ..BrokerConfig::default()
+    }
+}
+
+/// The same: ledgers are full soon.
+fn ledger_config(rng: &mut impl Rng) -> ManagedLedgerConfig {
+    ManagedLedgerConfig {
+        max_entries_per_ledger: rng.random_range(5..60),
+        min_rollover_time: Duration::ZERO,
+        lazy_cursor_interval: Duration::from_millis(rng.random_range(0..1_000)),
+        max_entries_per_cursor_ledger: rng.random_range(5..60),
+        max_ranges_per_cursor_entry: rng.random_range(1..20),
+        read_bytes: 1_000,
+        ..ManagedLedgerConfig::default()
+    }
+}

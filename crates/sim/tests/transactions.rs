@@ -1,0 +1,645 @@
+//! A coordinator, two topics and a subscription play whole transactions, while all of them crash or change their owner and
+//! what they tell each other is lost, late or comes twice. Whoever reads sees all of a transaction or nothing of it.
+//!
+//! One seed fixes everything: a failing one is a number to put into [`play`].
+#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use pulsar_proto::transaction::Role;
+use transactions::buffer::Ending;
+use transactions::coordinator::{self, Caller, Effect, Event, Participant, Record, Request, RequestId, Status, Step};
+use transactions::pending_acks::{self, Acks, Part};
+use transactions::{Buffer, Coordinator, Outcome, PendingAcks, Position, TxnId};
+
+const TOPICS: usize = 2;
+const TTL_MS: u64 = 20_000;
+/// Of every fifth transaction: it times out while its client is at work.
+const SHORT_TTL_MS: u64 = 1000;
+
+/// What a shell could do wrong. The plays have to find each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mistake {
+    /// The coordinator hears that a record is written as soon as it is on its way.
+    CommitBeforeDurable,
+    /// The subscription is never told of an end.
+    EndNotToldToAll,
+    /// A topic aborts by its own clock, whatever the coordinator has decided.
+    TimeOutBesideCommit,
+    /// The subscription does not read its log after a crash.
+    AcksNotRecovered,
+}
+
+/// xorshift: enough to choose what happens next.
+struct Dice(u64);
+
+impl Dice {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        (self.0 % bound as u64) as usize
+    }
+
+    fn one_in(&mut self, chances: usize) -> bool {
+        self.below(chances) == 0
+    }
+}
+
+/// A durable log, and what is on its way to it.
+struct Log<R> {
+    entries: Vec<R>,
+    under_way: VecDeque<R>,
+}
+
+impl<R> Default for Log<R> {
+    fn default() -> Self {
+        Log { entries: Vec::new(), under_way: VecDeque::new() }
+    }
+}
+
+impl<R: Clone> Log<R> {
+    fn write_one(&mut self) -> Option<(Position, R)> {
+        let entry = self.under_way.pop_front()?;
+        self.entries.push(entry.clone());
+        Some((Position::new(0, self.entries.len() as i64 - 1), entry))
+    }
+
+    /// Some of what is on its way arrives, and nobody hears of it.
+    fn crash(&mut self, dice: &mut Dice) {
+        for _ in 0..dice.below(self.under_way.len() + 1) {
+            self.write_one();
+        }
+        self.under_way.clear();
+    }
+
+    fn read(&self) -> impl Iterator<Item = (Position, R)> {
+        self.entries.iter().enumerate().map(|(at, entry)| (Position::new(0, at as i64), entry.clone()))
+    }
+}
+
+#[derive(Default)]
+struct Topic {
+    buffer: Buffer,
+    log: Log<Role>,
+    /// Coordinators that wait for a marker.
+    asked: Vec<Told>,
+}
+
+#[derive(Default)]
+struct Subscription {
+    acks: PendingAcks,
+    log: Log<pending_acks::Record>,
+    asked: Vec<Told>,
+    /// Entries that are acknowledged, and by whom.
+    cursor: BTreeMap<i64, TxnId>,
+    next_entry: i64,
+}
+
+impl Subscription {
+    fn apply(&mut self, id: TxnId, released: &pending_acks::Released) {
+        for (at, _) in &released.individual {
+            let by = self.cursor.entry(at.entry).or_insert(id);
+            assert_eq!(*by, id, "two transactions have acknowledged {at}");
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Told {
+    id: TxnId,
+    participant: Participant,
+    outcome: Outcome,
+    oldest: u64,
+}
+
+/// What a client knows of its transaction.
+#[derive(Default)]
+struct Client {
+    id: Option<TxnId>,
+    joined: BTreeSet<Participant>,
+    /// On its way: it does not commit before it knows what became of it.
+    open_calls: usize,
+    /// Something failed: it can only abort.
+    is_spoilt: bool,
+    has_ended: bool,
+    messages: [usize; TOPICS],
+    acked: BTreeSet<i64>,
+}
+
+struct World {
+    mistake: Option<Mistake>,
+    dice: Dice,
+    now_ms: u64,
+    coordinator: Coordinator,
+    /// Its broker has lost the log to another one, and has not heard of it.
+    former: Option<Coordinator>,
+    log: Log<Record>,
+    topics: [Topic; TOPICS],
+    subscription: Subscription,
+    /// Commands and answers between the coordinator and the others.
+    commands: Vec<Told>,
+    answers: Vec<(TxnId, Participant, bool)>,
+    clients: BTreeMap<u64, Client>,
+    requests: BTreeMap<RequestId, (u64, Request)>,
+    next: u64,
+}
+
+fn topic(index: usize) -> Participant {
+    Participant::Topic(index.to_string().into())
+}
+
+fn subscription() -> Participant {
+    Participant::Subscription { topic: Arc::from("in"), name: Arc::from("s") }
+}
+
+impl World {
+    fn ask(&mut self, client: u64, what: Request) {
+        self.next += 1;
+        let request = RequestId(self.next);
+        self.requests.insert(request, (client, what.clone()));
+        self.coordinator_event(Event::Asked { request, what });
+    }
+
+    fn coordinator_event(&mut self, event: Event) {
+        let mut effects = Vec::new();
+        self.coordinator.on_event(self.now_ms, event, &mut effects);
+        self.perform(effects);
+    }
+
+    fn perform(&mut self, effects: Vec<Effect>) {
+        for effect in effects {
+            match effect {
+                Effect::Write(record) if self.mistake == Some(Mistake::CommitBeforeDurable) => {
+                    self.log.under_way.push_back(record);
+                    self.coordinator_event(Event::Written(Position::new(0, 0)));
+                }
+                Effect::Tell { id, participant, .. }
+                    if self.mistake == Some(Mistake::EndNotToldToAll) && participant == subscription() =>
+                {
+                    self.answers.push((id, participant, true));
+                }
+                Effect::Write(record) => self.log.under_way.push_back(record),
+                Effect::Tell { id, participant, outcome, oldest } => {
+                    assert_eq!(self.decided(id), Some(outcome), "{id} is told before it is durable");
+                    self.commands.push(Told { id, participant, outcome, oldest });
+                }
+                Effect::Answer { request, result } => self.answer(request, result),
+                Effect::Forget(_) => {}
+            }
+        }
+    }
+
+    /// The first decision in the log is the one that counts.
+    fn decided(&self, id: TxnId) -> Option<Outcome> {
+        self.log.entries.iter().find_map(|record| match record.what {
+            Step::Move { to: Status::Committing, .. } if record.id == id => Some(Outcome::Committed),
+            Step::Move { to: Status::Aborting, .. } if record.id == id => Some(Outcome::Aborted),
+            _ => None,
+        })
+    }
+
+    fn answer(&mut self, request: RequestId, result: Result<TxnId, coordinator::Refusal>) {
+        let Some((number, what)) = self.requests.remove(&request) else { return };
+        let client = self.clients.get_mut(&number).unwrap();
+        match (what, result) {
+            (Request::Begin { .. }, Ok(id)) => {
+                client.id = Some(id);
+                let same = self.clients.values().filter(|client| client.id == Some(id)).count();
+                assert_eq!(same, 1, "{id} was given out twice");
+            }
+            (Request::Join { participants, .. }, Ok(_)) => client.joined.extend(participants),
+            (Request::End { outcome, .. }, Ok(id)) => {
+                assert_eq!(self.decided(id), Some(outcome), "the client hears of another end of {id}");
+                self.check_end(number, outcome);
+            }
+            (_, Err(_)) => client.is_spoilt = true,
+        }
+    }
+
+    /// Everything that the client was promised is there, or nothing.
+    fn check_end(&self, number: u64, outcome: Outcome) {
+        let client = &self.clients[&number];
+        let Some(id) = client.id else { return };
+        for (index, sent) in client.messages.iter().enumerate() {
+            let seen = self.seen(index).filter(|seen| *seen == id).count();
+            match outcome {
+                Outcome::Committed => {
+                    let log = &self.topics[index].log.entries;
+                    let held_up = self.topics[index].buffer.first_open().is_some();
+                    let is_there = log.iter().filter(|role| **role == Role::Message(id)).count() >= *sent;
+                    assert!(is_there && (held_up || seen >= *sent), "{id} lost messages in topic {index}");
+                }
+                Outcome::Aborted => assert_eq!(seen, 0, "{id} was aborted, and is seen in topic {index}"),
+            }
+        }
+        for entry in &client.acked {
+            let is_acked = self.subscription.cursor.get(entry) == Some(&id);
+            assert_eq!(is_acked, outcome == Outcome::Committed, "{id} ended, entry {entry}");
+        }
+    }
+
+    /// What a reader gets of the topic.
+    fn seen(&self, index: usize) -> impl Iterator<Item = TxnId> {
+        let Topic { buffer, log, .. } = &self.topics[index];
+        let end = buffer.first_open().map_or(log.entries.len(), |first| first.entry as usize);
+        log.entries[..end].iter().filter_map(move |role| match role {
+            Role::Message(id) if !buffer.is_aborted(*id) => Some(*id),
+            _ => None,
+        })
+    }
+
+    fn client_step(&mut self) {
+        let number = self.dice.below(self.clients.len() + 1) as u64;
+        if number == self.clients.len() as u64 {
+            self.clients.insert(number, Client::default());
+            let ttl_ms = if number % 5 == 3 { SHORT_TTL_MS } else { TTL_MS };
+            return self.ask(number, Request::Begin { ttl_ms, owner: None });
+        }
+        let choice = self.dice.below(8);
+        let client = self.clients.get_mut(&number).unwrap();
+        let Some(id) = client.id.filter(|_| !client.has_ended) else { return };
+        let participant = if choice % 3 < TOPICS { topic(choice % 3) } else { subscription() };
+        if choice < 6 && !client.joined.contains(&participant) {
+            return self.ask(number, Request::Join { id, caller: Caller::Anybody, participants: vec![participant] });
+        }
+        match choice {
+            0..6 if choice % 3 < TOPICS => {
+                let topic = &mut self.topics[choice % 3];
+                match topic.buffer.admit(id) {
+                    Ok(()) => {
+                        topic.log.under_way.push_back(Role::Message(id));
+                        client.open_calls += 1;
+                    }
+                    Err(_) => client.is_spoilt = true,
+                }
+            }
+            0..6 => {
+                let Subscription { acks, log, cursor, next_entry, .. } = &mut self.subscription;
+                *next_entry += i64::from(choice > 3);
+                let ack = Acks::Individual(vec![(Position::new(9, *next_entry), Part::Whole)]);
+                match acks.acknowledge(id, ack, |at| cursor.contains_key(&at.entry).then_some(Part::Whole)) {
+                    Ok(record) => {
+                        log.under_way.push_back(record);
+                        client.open_calls += 1;
+                    }
+                    Err(_) => client.is_spoilt = true,
+                }
+            }
+            _ if client.open_calls > 0 => {}
+            _ => {
+                let outcome = if client.is_spoilt || choice == 7 { Outcome::Aborted } else { Outcome::Committed };
+                client.has_ended = true;
+                self.ask(number, Request::End { id, caller: Caller::Anybody, outcome });
+            }
+        }
+    }
+
+    fn client_of(&mut self, id: TxnId) -> Option<&mut Client> {
+        self.clients.values_mut().find(|client| client.id == Some(id))
+    }
+
+    fn write_topic(&mut self, index: usize) {
+        let topic = &mut self.topics[index];
+        let Some((at, role)) = topic.log.write_one() else { return };
+        topic.buffer.stored(role, at);
+        match role {
+            Role::Message(id) => {
+                let client = self.client_of(id).unwrap();
+                client.open_calls -= 1;
+                client.messages[index] += 1;
+            }
+            Role::Marker(id, _) => {
+                let told = topic.asked.extract_if(.., |told| told.id == id);
+                self.answers.extend(told.map(|told| (told.id, told.participant, true)));
+            }
+        }
+        self.abort_forsaken(index);
+    }
+
+    /// As a topic does by itself.
+    fn abort_forsaken(&mut self, index: usize) {
+        let topic = &mut self.topics[index];
+        while let Some(id) = topic.buffer.forsaken() {
+            assert_eq!(topic.buffer.end(id, Outcome::Aborted, None), Ending::Write);
+            topic.log.under_way.push_back(Role::Marker(id, Outcome::Aborted));
+        }
+    }
+
+    fn write_acks(&mut self) {
+        let Some((at, record)) = self.subscription.log.write_one() else { return };
+        match record {
+            pending_acks::Record::Ack { id, acks } => {
+                self.subscription.acks.recorded(id, at);
+                let client = self.client_of(id).unwrap();
+                client.open_calls -= 1;
+                if let Acks::Individual(all) = acks {
+                    client.acked.extend(all.iter().map(|(at, _)| at.entry));
+                }
+            }
+            pending_acks::Record::End { id, outcome, .. } => {
+                let released = self.subscription.acks.ended(id, outcome);
+                if outcome == Outcome::Committed {
+                    self.subscription.apply(id, &released);
+                    self.subscription.acks.applied(id);
+                }
+                let told = self.subscription.asked.extract_if(.., |told| told.id == id);
+                self.answers.extend(told.map(|told| (told.id, told.participant, true)));
+            }
+        }
+    }
+
+    fn deliver(&mut self, told: Told) {
+        let oldest = Some(told.oldest);
+        let index = (0..TOPICS).find(|index| topic(*index) == told.participant);
+        let is_done = match index {
+            Some(index) => {
+                let topic = &mut self.topics[index];
+                match topic.buffer.end(told.id, told.outcome, oldest) {
+                    Ending::Write => {
+                        topic.log.under_way.push_back(Role::Marker(told.id, told.outcome));
+                        false
+                    }
+                    Ending::Wait => false,
+                    Ending::Done => true,
+                    Ending::Contradicts => panic!("topic {index} has another end of {}", told.id),
+                }
+            }
+            None => match self.subscription.acks.end(told.id, told.outcome, oldest) {
+                pending_acks::Ending::Write(records) => {
+                    self.subscription.log.under_way.extend(records);
+                    false
+                }
+                pending_acks::Ending::Wait => false,
+                pending_acks::Ending::Done => true,
+                pending_acks::Ending::Contradicts => panic!("the subscription has another end of {}", told.id),
+            },
+        };
+        match (is_done, index) {
+            (true, _) => self.answers.push((told.id, told.participant, true)),
+            (false, Some(index)) => self.topics[index].asked.push(told),
+            (false, None) => self.subscription.asked.push(told),
+        }
+    }
+
+    fn crash(&mut self) {
+        match self.dice.below(TOPICS + 2) {
+            index if index < TOPICS => {
+                let topic = &mut self.topics[index];
+                let lost: Vec<Role> = topic.log.under_way.iter().copied().collect();
+                topic.log.crash(&mut self.dice);
+                topic.buffer = Buffer::default();
+                for (at, role) in topic.log.read() {
+                    topic.buffer.stored(role, at);
+                }
+                let asked = std::mem::take(&mut topic.asked);
+                self.answers.extend(asked.into_iter().map(|told| (told.id, told.participant, false)));
+                for role in lost {
+                    if let Role::Message(id) = role {
+                        self.spoil(id);
+                    }
+                }
+            }
+            TOPICS => {
+                let subscription = &mut self.subscription;
+                let lost: Vec<_> = subscription.log.under_way.iter().cloned().collect();
+                subscription.log.crash(&mut self.dice);
+                subscription.acks = PendingAcks::default();
+                let is_read = self.mistake != Some(Mistake::AcksNotRecovered);
+                for (at, record) in subscription.log.read().filter(|_| is_read).collect::<Vec<_>>() {
+                    let (pending_acks::Record::Ack { id, .. } | pending_acks::Record::End { id, .. }) = record;
+                    let released = subscription.acks.replay(record, at);
+                    subscription.apply(id, &released);
+                    subscription.acks.applied(id);
+                }
+                let asked = std::mem::take(&mut subscription.asked);
+                self.answers.extend(asked.into_iter().map(|told| (told.id, told.participant, false)));
+                for record in lost {
+                    if let pending_acks::Record::Ack { id, .. } = record {
+                        self.spoil(id);
+                    }
+                }
+            }
+            _ => {
+                self.log.crash(&mut self.dice);
+                let requests = std::mem::take(&mut self.requests);
+                for (number, _) in requests.into_values() {
+                    self.clients.get_mut(&number).unwrap().is_spoilt = true;
+                }
+                self.answers.clear();
+                let former = std::mem::replace(&mut self.coordinator, Coordinator::new(0, None, None));
+                self.former = self.dice.one_in(2).then_some(former);
+                for (at, record) in self.log.read() {
+                    self.coordinator.replay(record, at);
+                }
+                let mut effects = Vec::new();
+                self.coordinator.recovered(self.now_ms, &mut effects);
+                self.perform(effects);
+            }
+        }
+    }
+
+    /// The client does not know what became of something.
+    fn spoil(&mut self, id: TxnId) {
+        if let Some(client) = self.client_of(id) {
+            client.open_calls -= 1;
+            client.is_spoilt = true;
+        }
+    }
+
+    fn network(&mut self) {
+        if !self.commands.is_empty() {
+            let at = self.dice.below(self.commands.len());
+            match self.dice.below(6) {
+                0 => {
+                    let lost = self.commands.swap_remove(at);
+                    self.answers.push((lost.id, lost.participant, false));
+                }
+                1 => self.deliver(self.commands[at].clone()),
+                _ => {
+                    let command = self.commands.swap_remove(at);
+                    self.deliver(command);
+                }
+            }
+        }
+        if !self.answers.is_empty() {
+            let at = self.dice.below(self.answers.len());
+            let (id, participant, knows) = self.answers.swap_remove(at);
+            let knows = knows && !self.dice.one_in(8);
+            self.coordinator_event(Event::Told { id, participant, knows });
+        }
+    }
+
+    fn step(&mut self) {
+        match self.dice.below(16) {
+            0..5 => self.client_step(),
+            5..8 => {
+                if let Some((at, _)) = self.log.write_one() {
+                    self.coordinator_event(Event::Written(at));
+                }
+            }
+            choice @ 8..10 => self.write_topic(choice - 8),
+            10 => self.write_acks(),
+            11..14 => self.network(),
+            14 => {
+                self.now_ms += 100;
+                if self.mistake == Some(Mistake::TimeOutBesideCommit) {
+                    self.time_out_in_topic();
+                }
+                if self.now_ms.is_multiple_of(500) {
+                    self.tell_oldest();
+                }
+                self.coordinator_event(Event::TimePasses);
+                if self.dice.one_in(3) {
+                    self.former_goes_on();
+                }
+            }
+            _ if self.dice.one_in(10) => self.crash(),
+            _ => {}
+        }
+    }
+
+    /// It times transactions out and tells ends again; its log is fenced, and no answer reaches it.
+    fn former_goes_on(&mut self) {
+        let Some(former) = &mut self.former else { return };
+        let mut effects = Vec::new();
+        let active: Vec<_> = former.active().map(|one| (one.id, one.participants.clone())).collect();
+        for (id, participants) in active {
+            for participant in participants {
+                former.on_event(self.now_ms, Event::Told { id, participant, knows: false }, &mut effects);
+            }
+        }
+        former.on_event(self.now_ms, Event::TimePasses, &mut effects);
+        effects.retain(|effect| !matches!(effect, Effect::Write(_)));
+        self.perform(effects);
+    }
+
+    /// As a broker does now and then, for what came too late for its end.
+    fn tell_oldest(&mut self) {
+        let oldest = self.coordinator.oldest();
+        for index in 0..TOPICS {
+            self.topics[index].buffer.over_everywhere_below(0, oldest);
+            self.topics[index].buffer.caught_up();
+            self.abort_forsaken(index);
+        }
+        let Subscription { acks, log, .. } = &mut self.subscription;
+        acks.over_everywhere_below(0, oldest);
+        while let Some(id) = acks.forsaken()
+            && let pending_acks::Ending::Write(records) = acks.end(id, Outcome::Aborted, None)
+        {
+            log.under_way.extend(records);
+        }
+    }
+
+    fn time_out_in_topic(&mut self) {
+        let topic = &mut self.topics[0];
+        for late in self.coordinator.active().filter(|one| one.opened_ms + one.ttl_ms <= self.now_ms) {
+            if topic.buffer.is_open(late.id) && topic.buffer.end(late.id, Outcome::Aborted, None) == Ending::Write {
+                topic.log.under_way.push_back(Role::Marker(late.id, Outcome::Aborted));
+            }
+        }
+    }
+
+    fn check(&self) {
+        for index in 0..TOPICS {
+            for id in self.seen(index) {
+                assert_eq!(self.decided(id), Some(Outcome::Committed), "{id} is seen in topic {index}");
+            }
+        }
+    }
+
+    /// Everybody is well again, and time passes until all is over.
+    fn heal(&mut self) {
+        for _ in 0..2000 {
+            self.tell_oldest();
+            self.now_ms += 100;
+            self.coordinator_event(Event::TimePasses);
+            while let Some((at, _)) = self.log.write_one() {
+                self.coordinator_event(Event::Written(at));
+            }
+            for command in std::mem::take(&mut self.commands) {
+                self.deliver(command);
+            }
+            for index in 0..TOPICS {
+                while !self.topics[index].log.under_way.is_empty() {
+                    self.write_topic(index);
+                }
+            }
+            while !self.subscription.log.under_way.is_empty() {
+                self.write_acks();
+            }
+            for (id, participant, knows) in std::mem::take(&mut self.answers) {
+                self.coordinator_event(Event::Told { id, participant, knows });
+            }
+        }
+        assert_eq!(self.coordinator.active().count(), 0, "a transaction goes on for ever");
+    }
+}
+
+/// Returns how many transactions were committed and aborted with something in them.
+fn play(seed: u64, mistake: Option<Mistake>) -> (usize, usize) {
+    println!("seed {seed}");
+    let mut world = World {
+        mistake,
+        dice: Dice(seed | 1),
+        now_ms: 0,
+        coordinator: Coordinator::new(0, None, None),
+        former: None,
+        log: Log::default(),
+        topics: Default::default(),
+        subscription: Subscription::default(),
+        commands: Vec::new(),
+        answers: Vec::new(),
+        clients: BTreeMap::new(),
+        requests: BTreeMap::new(),
+        next: 0,
+    };
+    for _ in 0..600 {
+        world.step();
+        world.check();
+    }
+    world.heal();
+    world.check();
+    let mut ended = (0, 0);
+    for (number, client) in &world.clients {
+        let Some(id) = client.id else { continue };
+        let outcome = world.decided(id).expect("all are over");
+        world.check_end(*number, outcome);
+        if client.messages.iter().sum::<usize>() + client.acked.len() > 0 {
+            match outcome {
+                Outcome::Committed => ended.0 += 1,
+                Outcome::Aborted => ended.1 += 1,
+            }
+        }
+    }
+    for topic in &world.topics {
+        assert_eq!(topic.buffer.first_open(), None, "readers wait for ever");
+    }
+    assert!(world.subscription.acks.is_empty(), "messages are held for ever");
+    ended
+}
+
+#[test]
+fn all_or_nothing() {
+    let (committed, aborted) =
+        (0..500).map(|seed| play(seed * 7919 + 1, None)).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+    assert!(committed > 500 && aborted > 500, "{committed} committed, {aborted} aborted");
+}
+
+#[test]
+fn planted_mistakes_are_found() {
+    for (mistake, finding) in [
+        (Mistake::CommitBeforeDurable, "is told before it is durable"),
+        (Mistake::EndNotToldToAll, "ended, entry"),
+        (Mistake::TimeOutBesideCommit, "has another end"),
+        (Mistake::AcksNotRecovered, "ended, entry"),
+    ] {
+        let mut failures =
+            (0..2000).filter_map(|seed| std::panic::catch_unwind(|| play(seed * 7919 + 1, Some(mistake))).err());
+        assert!(
+            failures.any(|failure| failure.downcast_ref::<String>().is_some_and(|text| text.contains(finding))),
+            "{mistake:?}"
+        );
+    }
+}

@@ -1,0 +1,218 @@
+//! What a new cluster finds in its metadata store.
+
+use std::sync::Arc;
+
+use broker_types::{BrokerError, Bundles, metadata_error};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use metadata::{Expected, MetadataStore};
+use policies::{ClusterData, PartitionedTopicMetadata, Policies, TenantInfo};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Tenancy, TenancyLimits, encode};
+
+/// Of a new namespace, where nobody says otherwise: so many bundles spread over the brokers of a cluster.
+const BUNDLES: u32 = 16;
+
+/// A cluster that is set up for brokers to come.
+#[derive(Clone, Debug)]
+pub struct NewCluster {
+    pub name: String,
+    /// Where it will be reached.
+    pub data: ClusterData,
+    /// Of `public/default`; `None`: 16.
+    pub default_namespace_bundles: Option<u32>,
+    pub transaction_coordinators: u32,
+}
+
+/// Creates what a cluster needs before its first broker starts, besides the root of ledgers. Idempotent: what is there stays.
+///
+/// `configuration` may be shared by several clusters; then their common tenants and namespaces get this one, too.
+pub async fn found_cluster(
+    local: &dyn MetadataStore,
+    configuration: Arc<dyn MetadataStore>,
+    cluster: &NewCluster,
+) -> Result<(), BrokerError> {
+    for (path, value) in [("/bookies", "{}"), ("/managed-ledgers", ""), ("/namespace", "")] {
+        match local.put(path, Bytes::from_static(value.as_bytes()), Expected::Absent).await {
+            Err(error) if !error.is_bad_version() => return Err(metadata_error(path, error)),
+            _ => {}
+        }
+    }
+    let limits =
+        TenancyLimits { default_bundles: BUNDLES, max_tenants: None, max_namespaces_per_tenant: None, threads: 1 };
+    let tenancy = Tenancy::new(configuration, cluster.name.clone(), limits);
+    let name = &cluster.name;
+    tenancy.create_object(&format!("/admin/clusters/{name}"), &cluster.data).await?;
+    // Namespaces that are replicated lie in it.
+    tenancy.create_object("/admin/clusters/global", &ClusterData::default()).await?;
+
+    let tenant = tenancy.own_tenant();
+    let take_part = |clusters: &mut Vec<String>| {
+        let is_new = !clusters.contains(name);
+        if is_new {
+            clusters.push(name.clone());
+        }
+        is_new
+    };
+    for path in ["/admin/policies/public", "/admin/policies/pulsar"] {
+        tenancy.create_or_change(path, &tenant, |tenant| take_part(&mut tenant.allowed_clusters)).await?;
+    }
+    let bundles = |count| Policies { bundles: Some(Bundles::even(count).data()), ..tenancy.default_policies() };
+    for (path, count) in [
+        ("/admin/policies/public/default", cluster.default_namespace_bundles.unwrap_or(BUNDLES)),
+        ("/admin/policies/pulsar/system", BUNDLES),
+    ] {
+        let take_part = |policies: &mut Policies| take_part(&mut policies.replication_clusters);
+        tenancy.create_or_change(path, &bundles(count), take_part).await?;
+    }
+    let partitions = cluster.transaction_coordinators;
+    let coordinators = PartitionedTopicMetadata { partitions, ..PartitionedTopicMetadata::default() };
+    let grow = |found: &mut PartitionedTopicMetadata| {
+        let is_smaller = found.partitions < partitions;
+        found.partitions = found.partitions.max(partitions);
+        is_smaller
+    };
+    tenancy.create_or_change(COORDINATORS, &coordinators, grow).await
+}
+
+/// The clusters that were set up in a store.
+pub async fn clusters_in(configuration: &dyn MetadataStore) -> Result<Vec<String>, BrokerError> {
+    let path = "/admin/clusters";
+    let mut names = configuration.children(path).await.map_err(|error| metadata_error(path, error))?;
+    names.retain(|name| name != "global");
+    Ok(names)
+}
+
+/// Each of its partitions stands for a coordinator of transactions.
+const COORDINATORS: &str = "/admin/partitioned-topics/pulsar/system/persistent/transaction_coordinator_assign";
+
+/// Where the cluster is reached.
+pub struct ClusterUrls<'a> {
+    pub web_service_url: &'a str,
+    pub service_url: &'a str,
+    pub web_service_url_tls: Option<&'a str>,
+    pub service_url_tls: Option<&'a str>,
+}
+
+impl Tenancy {
+    /// Creates what is missing of cluster, tenants `public` and `pulsar`, namespaces `public/default` and `pulsar/system`.
+    /// What is there is not touched.
+    pub async fn initialise(&self, urls: ClusterUrls<'_>) -> Result<(), BrokerError> {
+        let cluster = ClusterData {
+            service_url: Some(urls.web_service_url.to_owned()),
+            broker_service_url: Some(urls.service_url.to_owned()),
+            service_url_tls: urls.web_service_url_tls.map(str::to_owned),
+            broker_service_url_tls: urls.service_url_tls.map(str::to_owned),
+            ..ClusterData::default()
+        };
+        let tenant = self.own_tenant();
+        let policies = self.default_policies();
+        let coordinators = PartitionedTopicMetadata { partitions: 1, ..PartitionedTopicMetadata::default() };
+        let nodes = [
+            (format!("/admin/clusters/{}", self.cluster), encode(&cluster)),
+            ("/admin/policies/public".to_owned(), encode(&tenant)),
+            ("/admin/policies/pulsar".to_owned(), encode(&tenant)),
+            ("/admin/policies/public/default".to_owned(), encode(&policies)),
+            ("/admin/policies/pulsar/system".to_owned(), encode(&policies)),
+            (COORDINATORS.to_owned(), encode(&coordinators)),
+        ];
+        // All at once: they share one commit.
+        try_join_all(nodes.iter().map(|(path, value)| self.put_missing(path, value))).await?;
+        Ok(())
+    }
+
+    async fn put_missing(&self, path: &str, value: &Bytes) -> Result<(), BrokerError> {
+        loop {
+            let expected = match self.store.get(path).await.map_err(|error| metadata_error(path, error))? {
+                None => Expected::Absent,
+                // A child came first and brought its parent along.
+                Some(node) if node.value.is_empty() => Expected::Version(node.stat.version),
+                Some(_) => return Ok(()),
+            };
+            match self.store.put(path, value.clone(), expected).await {
+                Ok(_) => return Ok(()),
+                Err(error) if error.is_bad_version() => {}
+                Err(error) => return Err(metadata_error(path, error)),
+            }
+        }
+    }
+
+    /// Creates an object, or changes the one that is there (again when somebody else was faster) unless `change` says that there
+    /// is no need.
+    pub(crate) async fn create_or_change<T: Serialize + DeserializeOwned>(
+        &self,
+        path: &str,
+        new: &T,
+        change: impl Fn(&mut T) -> bool,
+    ) -> Result<(), BrokerError> {
+        loop {
+            if self.create_object(path, new).await? {
+                return Ok(());
+            }
+            let Some((mut found, version)) = self.read::<T>(path).await? else { continue };
+            if !change(&mut found) {
+                return Ok(());
+            }
+            match self.store.put(path, encode(&found), Expected::Version(version)).await {
+                Ok(_) => return Ok(()),
+                Err(error) if error.is_bad_version() => {}
+                Err(error) => return Err(metadata_error(path, error)),
+            }
+        }
+    }
+
+    /// A tenant of this cluster alone.
+    fn own_tenant(&self) -> TenantInfo {
+        TenantInfo {
+            admin_roles: Some(Vec::new()),
+            allowed_clusters: vec![self.cluster.clone()],
+            ..TenantInfo::default()
+        }
+    }
+
+    /// What a namespace gets when its creator says nothing.
+    pub fn default_policies(&self) -> Policies {
+        Policies {
+            replication_clusters: vec![self.cluster.clone()],
+            bundles: Some(Bundles::even(self.limits.read().default_bundles).data()),
+            ..Policies::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metadata::MemoryStore;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn clusters_that_share_their_configuration_share_tenants_and_namespaces() {
+        let configuration: Arc<dyn MetadataStore> = Arc::new(MemoryStore::new());
+        let cluster = |name: &str, transaction_coordinators| NewCluster {
+            name: name.to_owned(),
+            data: ClusterData { service_url: Some(format!("http://{name}")), ..ClusterData::default() },
+            default_namespace_bundles: None,
+            transaction_coordinators,
+        };
+        for (name, coordinators) in [("a", 16), ("b", 4), ("a", 32)] {
+            let local = MemoryStore::new();
+            found_cluster(&local, configuration.clone(), &cluster(name, coordinators)).await.unwrap();
+            assert_eq!(local.get("/bookies").await.unwrap().unwrap().value, "{}");
+        }
+        assert_eq!(clusters_in(&*configuration).await.unwrap(), ["a", "b"]);
+        for (path, expected) in [
+            ("/admin/clusters/b", r#""serviceUrl":"http://b""#),
+            ("/admin/policies/public", r#""allowedClusters":["a","b"]"#),
+            ("/admin/policies/public/default", r#""replication_clusters":["a","b"]"#),
+            ("/admin/policies/pulsar/system", r#""numBundles":16"#),
+            (COORDINATORS, r#""partitions":32"#),
+        ] {
+            let node = configuration.get(path).await.unwrap().unwrap();
+            let value = String::from_utf8_lossy(&node.value);
+            assert!(value.contains(expected), "{path}: {value}");
+        }
+    }
+}

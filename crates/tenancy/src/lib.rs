@@ -1,0 +1,114 @@
+//! Clusters, tenants, namespaces and partitioned topics as the metadata store holds them, and which broker owns which bundle.
+//!
+//! Lives here: everything below `/admin`, the list of topics, and ownership of bundles ([`OwnershipShell`]). Must never know:
+//! how topics work, doors.
+//! Tests: beside the cores; the rest in `broker`, through its doors.
+
+mod init;
+mod namespaces;
+mod ownership;
+mod placement;
+mod racks;
+mod resource_groups;
+mod settings;
+mod stored_info;
+mod topics;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use broker_types::{BrokerError, BrokerErrorKind, Namespace, metadata_error};
+use bytes::Bytes;
+use metadata::{Expected, MetadataStore};
+use parking_lot::{Mutex, RwLock};
+use policies::TenantInfo;
+use rustc_hash::FxHashMap;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use self::resource_groups::GroupLimits;
+
+pub use self::init::{ClusterUrls, NewCluster, clusters_in, found_cluster};
+pub use self::namespaces::Changed;
+pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipShell};
+pub use self::racks::{BookieInfo, BookieRacks};
+pub use self::stored_info::StoredTopicInfo;
+
+/// Reads and writes what is below `/admin`, and remembers namespaces until they change.
+pub struct Tenancy {
+    store: Arc<dyn MetadataStore>,
+    cluster: String,
+    limits: RwLock<TenancyLimits>,
+    namespaces: RwLock<FxHashMap<String, Arc<Namespace>>>,
+    /// Those that somebody had to be let in to.
+    known_tenants: RwLock<FxHashMap<String, Arc<TenantInfo>>>,
+    groups: Mutex<FxHashMap<String, GroupLimits>>,
+    /// Counts invalidations: what was read before one must not be cached after it.
+    cache_epoch: AtomicU64,
+}
+
+/// Counts of the settings.
+#[derive(Clone, Copy, Debug)]
+pub struct TenancyLimits {
+    pub default_bundles: u32,
+    pub max_tenants: Option<u32>,
+    pub max_namespaces_per_tenant: Option<u32>,
+    /// That share the limits of a resource group.
+    pub threads: usize,
+}
+
+impl Tenancy {
+    pub fn new(store: Arc<dyn MetadataStore>, cluster: String, limits: TenancyLimits) -> Self {
+        Self {
+            store,
+            cluster,
+            limits: RwLock::new(limits),
+            namespaces: RwLock::default(),
+            known_tenants: RwLock::default(),
+            groups: Mutex::default(),
+            cache_epoch: AtomicU64::new(0),
+        }
+    }
+
+    async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, i64)>, BrokerError> {
+        let Some(node) = self.store.get(path).await.map_err(|error| metadata_error(path, error))? else {
+            return Ok(None);
+        };
+        // Parents come into being with empty values: not an object of its own.
+        if node.value.is_empty() {
+            return Ok(None);
+        }
+        let value = serde_json::from_slice(&node.value).map_err(|error| {
+            // What cannot be read is not replaced by a default: that could let strangers in or lose data.
+            BrokerError::new(BrokerErrorKind::Metadata, format!("cannot parse metadata node `{path}`: {error}"))
+        })?;
+        Ok(Some((value, node.stat.version)))
+    }
+
+    async fn write<T: Serialize>(&self, path: &str, value: &T, expected: Expected) -> Result<(), BrokerError> {
+        let value = encode(value);
+        self.store.put(path, value, expected).await.map(drop).map_err(|error| metadata_error(path, error))
+    }
+
+    /// Creates an object whose node may exist as an empty parent. Answers false when there is one already.
+    async fn create_object<T: Serialize>(&self, path: &str, value: &T) -> Result<bool, BrokerError> {
+        let expected = match self.store.get(path).await.map_err(|error| metadata_error(path, error))? {
+            None => Expected::Absent,
+            Some(node) if node.value.is_empty() => Expected::Version(node.stat.version),
+            Some(_) => return Ok(false),
+        };
+        match self.store.put(path, encode(value), expected).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.is_bad_version() => Ok(false),
+            Err(error) => Err(metadata_error(path, error)),
+        }
+    }
+
+    async fn children(&self, path: &str) -> Result<Vec<String>, BrokerError> {
+        self.store.children(path).await.map_err(|error| metadata_error(path, error))
+    }
+}
+
+fn encode<T: Serialize>(value: &T) -> Bytes {
+    Bytes::from(serde_json::to_vec(value).expect("plain structs with string keys always encode"))
+}

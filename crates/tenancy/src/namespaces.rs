@@ -1,0 +1,433 @@
+//! Clusters, tenants and namespaces: created, listed, changed, remembered.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+
+use broker_types::{BrokerError, BrokerErrorKind, Bundles, Namespace, SharedLimits, metadata_error};
+use metadata::{Event, Expected, Watch};
+use policies::{ClusterData, LeaderBroker, LocalPolicies, Policies, TenantInfo};
+use pulsar_proto::NamespaceName;
+
+use super::Tenancy;
+use super::resource_groups::{RESOURCE_GROUPS, group_of};
+
+/// Whose policies an event may have changed.
+pub enum Changed {
+    Nothing,
+    Namespace(NamespaceName),
+    Anything,
+}
+
+/// Changes of everything that is remembered of namespaces. They may lie in two stores, one of which several clusters share.
+pub struct PoliciesWatch([Watch; 3]);
+
+impl PoliciesWatch {
+    /// The next change, for [`Tenancy::on_event`]; `None` once a store is closed. Nothing is lost when this future is dropped.
+    pub async fn next(&mut self) -> Option<Event> {
+        poll_fn(|cx| {
+            let ready = self.0.iter_mut().map(|watch| watch.poll_next(cx)).find(Poll::is_ready);
+            ready.unwrap_or(Poll::Pending)
+        })
+        .await
+    }
+}
+
+pub(crate) fn local_path(namespace: impl std::fmt::Display) -> String {
+    format!("/admin/local-policies/{namespace}")
+}
+
+fn policies_path(namespace: &NamespaceName) -> String {
+    format!("/admin/policies/{}", namespace.as_str())
+}
+
+pub(super) fn not_found(what: &str, name: &str) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::NotFound, format!("{what} `{name}` does not exist"))
+}
+
+fn exists(what: &str, name: &str) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::AlreadyExists, format!("{what} `{name}` already exists"))
+}
+
+/// `TooManyRequests` when one more than `present` would be too many.
+fn check_room(what: &str, limit: Option<u32>, present: usize) -> Result<(), BrokerError> {
+    match limit {
+        Some(limit) if present >= limit as usize => {
+            let message = format!("there are {present} {what}, and no more than {limit} are allowed");
+            Err(BrokerError::new(BrokerErrorKind::TooManyRequests, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn check_name(what: &str, name: &str) -> Result<(), BrokerError> {
+    let fine = |c: char| c.is_ascii_alphanumeric() || "-=:._".contains(c);
+    if name.is_empty() || !name.chars().all(fine) {
+        let message = format!("{what} name `{name}` is not valid: letters, digits and `-=:._` are allowed");
+        return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
+    }
+    Ok(())
+}
+
+impl Tenancy {
+    /// The namespace; also one that is being deleted, as its policies say: its topics go one by one, and its bundles.
+    pub async fn namespace(&self, name: &NamespaceName) -> Result<Option<Arc<Namespace>>, BrokerError> {
+        if let Some(namespace) = self.namespaces.read().get(name.as_str()) {
+            return Ok(Some(namespace.clone()));
+        }
+        let epoch = self.cache_epoch.load(Ordering::Acquire);
+        let Some((policies, _)) = self.read::<Policies>(&policies_path(name)).await? else { return Ok(None) };
+        let (local, bundles) = self.local_policies(name, &policies).await?;
+        let group = match group_of(&policies) {
+            Some(group) => self.group_limits(group).await?,
+            None => SharedLimits::default(),
+        };
+        let mut namespace = Namespace::new(policies, bundles, group);
+        namespace.local = local;
+        let namespace = Arc::new(namespace);
+        let mut cache = self.namespaces.write();
+        // An event that came in between may be about what was read above.
+        if self.cache_epoch.load(Ordering::Acquire) == epoch {
+            cache.insert(name.as_str().to_owned(), namespace.clone());
+        }
+        Ok(Some(namespace))
+    }
+
+    /// With the authoritative boundaries; written on first use from the namespace's policies.
+    async fn local_policies(
+        &self,
+        name: &NamespaceName,
+        policies: &Policies,
+    ) -> Result<(LocalPolicies, Bundles), BrokerError> {
+        let path = local_path(name);
+        loop {
+            let found = self.read::<LocalPolicies>(&path).await?.map(|(local, _)| local);
+            let first = policies.bundles.as_ref().filter(|data| !data.boundaries.is_empty());
+            let data = found.as_ref().and_then(|local| local.bundles.as_ref()).or(first);
+            let bundles = data.map_or(Ok(Bundles::even(1)), Bundles::parse).map_err(|reason| {
+                BrokerError::new(BrokerErrorKind::Metadata, format!("cannot use `{path}`: {reason}"))
+            })?;
+            if let Some(local) = found {
+                return Ok((local, bundles));
+            }
+            let local = LocalPolicies { bundles: Some(bundles.data()), ..LocalPolicies::default() };
+            // If another broker was faster, its boundaries count.
+            if self.create_object(&path, &local).await? {
+                return Ok((local, bundles));
+            }
+        }
+    }
+
+    /// Reads, changes and writes (again when somebody else was faster), for a namespace that [`Self::namespace`] has found.
+    pub async fn update_local_policies(
+        &self,
+        name: &NamespaceName,
+        change: &(dyn Fn(&mut LocalPolicies) -> Result<(), BrokerError> + Sync),
+    ) -> Result<(), BrokerError> {
+        let path = local_path(name);
+        loop {
+            let (mut local, version) = self.read(&path).await?.ok_or_else(|| not_found("namespace", name.as_str()))?;
+            change(&mut local)?;
+            let written = self.store.put(&path, super::encode(&local), Expected::Version(version)).await;
+            self.forget(name);
+            match written {
+                Err(error) if error.is_bad_version() => {}
+                written => return written.map(drop).map_err(|error| metadata_error(&path, error)),
+            }
+        }
+    }
+
+    /// What this broker wrote it reads at once, before the event that tells everybody comes round.
+    fn forget(&self, namespace: &NamespaceName) {
+        let mut cache = self.namespaces.write();
+        self.cache_epoch.fetch_add(1, Ordering::AcqRel);
+        cache.remove(namespace.as_str());
+    }
+
+    fn forget_tenant(&self, tenant: &str) {
+        let mut cache = self.known_tenants.write();
+        self.cache_epoch.fetch_add(1, Ordering::AcqRel);
+        cache.remove(tenant);
+    }
+
+    /// Every change of a node and those below it.
+    pub fn watch_below(&self, path: &str) -> Watch {
+        self.store.watch(path)
+    }
+
+    pub fn watch_policies(&self) -> PoliciesWatch {
+        PoliciesWatch(["/admin/policies", "/admin/local-policies", RESOURCE_GROUPS].map(|path| self.store.watch(path)))
+    }
+
+    /// Forgets what an event is about.
+    pub fn on_event(&self, event: &Event) -> Changed {
+        let mut cache = self.namespaces.write();
+        let mut tenants = self.known_tenants.write();
+        self.cache_epoch.fetch_add(1, Ordering::AcqRel);
+        match event.path() {
+            // Which namespaces are in it only they know.
+            Some(path) if path.starts_with(RESOURCE_GROUPS) => {
+                cache.clear();
+                Changed::Anything
+            }
+            Some(path) => {
+                let below =
+                    path.strip_prefix("/admin/policies/").or_else(|| path.strip_prefix("/admin/local-policies/"));
+                let Some(namespace) = below else { return Changed::Nothing };
+                cache.remove(namespace);
+                tenants.remove(namespace);
+                // A tenant has its node there, too.
+                NamespaceName::parse(namespace).map_or(Changed::Nothing, Changed::Namespace)
+            }
+            None => {
+                cache.clear();
+                tenants.clear();
+                Changed::Anything
+            }
+        }
+    }
+
+    /// All there are.
+    pub async fn all_namespaces(&self) -> Result<Vec<NamespaceName>, BrokerError> {
+        let mut all = Vec::new();
+        for tenant in self.tenants().await? {
+            all.extend(self.namespaces(&tenant).await?.iter().filter_map(|name| NamespaceName::parse(name).ok()));
+        }
+        Ok(all)
+    }
+
+    pub async fn brokers(&self) -> Result<Vec<String>, BrokerError> {
+        self.children("/loadbalance/brokers").await
+    }
+
+    pub async fn leader(&self) -> Result<Option<LeaderBroker>, BrokerError> {
+        Ok(self.read("/loadbalance/leader").await?.map(|(leader, _)| leader))
+    }
+
+    pub async fn bookies(&self) -> Result<Vec<String>, BrokerError> {
+        self.children("/ledgers/cookies").await
+    }
+
+    pub async fn clusters(&self) -> Result<Vec<String>, BrokerError> {
+        self.children("/admin/clusters").await
+    }
+
+    pub async fn cluster(&self, cluster: &str) -> Result<Option<ClusterData>, BrokerError> {
+        Ok(self.read(&format!("/admin/clusters/{cluster}")).await?.map(|(data, _)| data))
+    }
+
+    pub async fn create_cluster(&self, cluster: &str, data: &ClusterData) -> Result<(), BrokerError> {
+        check_name("cluster", cluster)?;
+        match self.create_object(&format!("/admin/clusters/{cluster}"), data).await? {
+            true => Ok(()),
+            false => Err(exists("cluster", cluster)),
+        }
+    }
+
+    pub async fn update_cluster(
+        &self,
+        cluster: &str,
+        mut change: impl FnMut(&mut ClusterData) + Send,
+    ) -> Result<(), BrokerError> {
+        let path = format!("/admin/clusters/{cluster}");
+        loop {
+            let Some((mut data, version)) = self.read::<ClusterData>(&path).await? else {
+                return Err(not_found("cluster", cluster));
+            };
+            change(&mut data);
+            match self.store.put(&path, super::encode(&data), Expected::Version(version)).await {
+                Ok(_) => return Ok(()),
+                Err(error) if error.is_bad_version() => {}
+                Err(error) => return Err(metadata_error(&path, error)),
+            }
+        }
+    }
+
+    /// `PreconditionFailed` while it has isolation policies, or a tenant has namespaces of the old form there.
+    pub async fn delete_cluster(&self, cluster: &str) -> Result<(), BrokerError> {
+        let path = format!("/admin/clusters/{cluster}");
+        if self.read::<ClusterData>(&path).await?.is_none() {
+            return Err(not_found("cluster", cluster));
+        }
+        if self.isolation_policies(cluster).await?.is_some_and(|policies| !policies.is_empty()) {
+            let message = format!("cluster `{cluster}` has isolation policies");
+            return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+        }
+        for tenant in self.tenants().await? {
+            let old_form = format!("/admin/policies/{tenant}/{cluster}");
+            if self.read::<Policies>(&old_form).await?.is_none() && !self.children(&old_form).await?.is_empty() {
+                let message = format!("cluster `{cluster}` has namespaces of tenant `{tenant}`");
+                return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+            }
+        }
+        self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+    }
+
+    pub async fn tenants(&self) -> Result<Vec<String>, BrokerError> {
+        self.children("/admin/policies").await
+    }
+
+    pub async fn tenant(&self, tenant: &str) -> Result<Option<TenantInfo>, BrokerError> {
+        Ok(self.read(&format!("/admin/policies/{tenant}")).await?.map(|(info, _)| info))
+    }
+
+    /// The same as it was when it last changed, without a look into the store.
+    pub async fn known_tenant(&self, tenant: &str) -> Result<Option<Arc<TenantInfo>>, BrokerError> {
+        if let Some(info) = self.known_tenants.read().get(tenant) {
+            return Ok(Some(info.clone()));
+        }
+        let epoch = self.cache_epoch.load(Ordering::Acquire);
+        let Some(info) = self.tenant(tenant).await?.map(Arc::new) else { return Ok(None) };
+        let mut cache = self.known_tenants.write();
+        // As for namespaces.
+        if self.cache_epoch.load(Ordering::Acquire) == epoch {
+            cache.insert(tenant.to_owned(), info.clone());
+        }
+        Ok(Some(info))
+    }
+
+    async fn check_tenant(&self, tenant: &str, info: &TenantInfo) -> Result<(), BrokerError> {
+        check_name("tenant", tenant)?;
+        if info.allowed_clusters.is_empty() {
+            let message = format!("tenant `{tenant}` needs at least one allowed cluster");
+            return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
+        }
+        let known = self.clusters().await?;
+        match info.allowed_clusters.iter().find(|cluster| *cluster != "global" && !known.contains(cluster)) {
+            Some(unknown) => {
+                Err(BrokerError::new(BrokerErrorKind::InvalidArgument, format!("cluster `{unknown}` does not exist")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub async fn create_tenant(&self, tenant: &str, info: &TenantInfo) -> Result<(), BrokerError> {
+        self.check_tenant(tenant, info).await?;
+        if self.tenant(tenant).await?.is_some() {
+            return Err(exists("tenant", tenant));
+        }
+        let limit = self.limits.read().max_tenants;
+        check_room("tenants", limit, self.tenants().await?.len())?;
+        match self.create_object(&format!("/admin/policies/{tenant}"), info).await? {
+            true => Ok(()),
+            false => Err(exists("tenant", tenant)),
+        }
+    }
+
+    pub async fn update_tenant(&self, tenant: &str, info: &TenantInfo) -> Result<(), BrokerError> {
+        let path = format!("/admin/policies/{tenant}");
+        let Some((_, version)) = self.read::<TenantInfo>(&path).await? else { return Err(not_found("tenant", tenant)) };
+        self.check_tenant(tenant, info).await?;
+        self.write(&path, info, Expected::Version(version)).await?;
+        self.forget_tenant(tenant);
+        Ok(())
+    }
+
+    pub async fn delete_tenant(&self, tenant: &str) -> Result<(), BrokerError> {
+        let path = format!("/admin/policies/{tenant}");
+        let Some((_, version)) = self.read::<TenantInfo>(&path).await? else { return Err(not_found("tenant", tenant)) };
+        match self.store.delete(&path, Expected::Version(version)).await {
+            Ok(()) => {
+                self.forget_tenant(tenant);
+                Ok(())
+            }
+            Err(metadata::MetadataError::NotEmpty { .. }) => {
+                let message = format!("tenant `{tenant}` still has namespaces");
+                Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))
+            }
+            Err(error) => Err(metadata_error(&path, error)),
+        }
+    }
+
+    pub async fn namespaces(&self, tenant: &str) -> Result<Vec<String>, BrokerError> {
+        if self.tenant(tenant).await?.is_none() {
+            return Err(not_found("tenant", tenant));
+        }
+        let mut names = Vec::new();
+        for child in self.children(&format!("/admin/policies/{tenant}")).await? {
+            let path = format!("/admin/policies/{tenant}/{child}");
+            if self.read::<Policies>(&path).await?.is_some() {
+                names.push(format!("{tenant}/{child}"));
+                continue;
+            }
+            // The old form: the child is a cluster.
+            names.extend(self.children(&path).await?.iter().map(|namespace| format!("{tenant}/{child}/{namespace}")));
+        }
+        Ok(names)
+    }
+
+    pub async fn create_namespace(
+        &self,
+        namespace: &NamespaceName,
+        policies: Option<Policies>,
+    ) -> Result<(), BrokerError> {
+        if self.tenant(namespace.tenant()).await?.is_none() {
+            return Err(not_found("tenant", namespace.tenant()));
+        }
+        let there = self.namespaces(namespace.tenant()).await?;
+        if there.iter().any(|name| name == namespace.as_str()) {
+            return Err(exists("namespace", namespace.as_str()));
+        }
+        check_room("namespaces", self.limits.read().max_namespaces_per_tenant, there.len())?;
+        let defaults = self.default_policies();
+        let mut policies = policies.unwrap_or_default();
+        // With the old form, the cluster is part of the name.
+        if policies.replication_clusters.is_empty() && namespace.cluster().is_none() {
+            policies.replication_clusters = defaults.replication_clusters;
+        }
+        policies.bundles = match policies.bundles.take() {
+            Some(data) if !data.boundaries.is_empty() => Some(
+                Bundles::parse(&data)
+                    .map_err(|reason| BrokerError::new(BrokerErrorKind::InvalidArgument, reason))?
+                    .data(),
+            ),
+            Some(data) if data.num_bundles > 0 => Some(Bundles::even(data.num_bundles).data()),
+            _ => defaults.bundles,
+        };
+        match self.create_object(&policies_path(namespace), &policies).await? {
+            true => Ok(()),
+            false => Err(exists("namespace", namespace.as_str())),
+        }
+    }
+
+    pub async fn update_namespace<E: From<BrokerError>>(
+        &self,
+        namespace: &NamespaceName,
+        mut change: impl FnMut(&mut Policies) -> Result<(), E> + Send,
+    ) -> Result<(), E> {
+        let path = policies_path(namespace);
+        loop {
+            let Some((mut policies, version)) = self.read::<Policies>(&path).await? else {
+                return Err(not_found("namespace", namespace.as_str()).into());
+            };
+            change(&mut policies)?;
+            match self.store.put(&path, super::encode(&policies), Expected::Version(version)).await {
+                Ok(_) => {
+                    self.forget(namespace);
+                    return Ok(());
+                }
+                Err(error) if error.is_bad_version() => {}
+                Err(error) => return Err(metadata_error(&path, error).into()),
+            }
+        }
+    }
+
+    /// The namespace's nodes; the caller has seen to it that there are no topics.
+    pub async fn delete_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        let path = policies_path(namespace);
+        if self.read::<Policies>(&path).await?.is_none() {
+            return Err(not_found("namespace", namespace.as_str()));
+        }
+        for path in [
+            format!("/admin/partitioned-topics/{}", namespace.as_str()),
+            format!("/managed-ledgers/{}", namespace.as_str()),
+            local_path(namespace),
+            path,
+        ] {
+            self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
+        }
+        self.forget(namespace);
+        Ok(())
+    }
+}

@@ -1,0 +1,88 @@
+//! What the choice of a bundle's broker goes by: isolation policies, failure domains, and where the brokers are.
+
+use std::collections::BTreeMap;
+
+use broker_types::{BrokerError, Bundle, WebAddress, metadata_error};
+use metadata::Expected;
+use policies::{FailureDomain, IsolationPolicies, IsolationPolicy};
+use serde_json::Value;
+
+use crate::namespaces::{check_name, not_found};
+use crate::{NamespaceEphemeralData, Tenancy};
+
+fn isolation_path(cluster: &str) -> String {
+    format!("/admin/clusters/{cluster}/namespaceIsolationPolicies")
+}
+
+fn domains_path(cluster: &str) -> String {
+    format!("/admin/clusters/{cluster}/failureDomain")
+}
+
+impl Tenancy {
+    /// `None`: the cluster has never had any.
+    pub async fn isolation_policies(&self, cluster: &str) -> Result<Option<IsolationPolicies>, BrokerError> {
+        Ok(self.read(&isolation_path(cluster)).await?.map(|(policies, _)| policies))
+    }
+
+    /// `None`: it is removed, if it is there.
+    pub async fn set_isolation_policy(
+        &self,
+        cluster: &str,
+        name: &str,
+        policy: Option<&IsolationPolicy>,
+    ) -> Result<(), BrokerError> {
+        let change = |all: &mut IsolationPolicies| match policy {
+            Some(policy) => all.insert(name.to_owned(), policy.clone()).as_ref() != Some(policy),
+            None => all.remove(name).is_some(),
+        };
+        let mut first = IsolationPolicies::new();
+        change(&mut first);
+        self.create_or_change(&isolation_path(cluster), &first, change).await
+    }
+
+    pub async fn failure_domains(&self, cluster: &str) -> Result<BTreeMap<String, FailureDomain>, BrokerError> {
+        let (path, mut all) = (domains_path(cluster), BTreeMap::new());
+        for name in self.children(&path).await? {
+            let found = self.read(&format!("{path}/{name}")).await?;
+            all.extend(found.map(|(domain, _)| (name, domain)));
+        }
+        Ok(all)
+    }
+
+    /// `None`: it is removed; `NotFound` if it is not there.
+    pub async fn set_failure_domain(
+        &self,
+        cluster: &str,
+        name: &str,
+        domain: Option<&FailureDomain>,
+    ) -> Result<(), BrokerError> {
+        check_name("failure domain", name)?;
+        let path = format!("{}/{name}", domains_path(cluster));
+        if let Some(domain) = domain {
+            return self.write(&path, domain, Expected::Any).await;
+        }
+        match self.store.delete(&path, Expected::Any).await {
+            Err(error) if error.is_not_found() => Err(not_found("failure domain", name)),
+            deleted => deleted.map_err(|error| metadata_error(&path, error)),
+        }
+    }
+
+    /// The brokers that are registered, by id.
+    pub async fn broker_addresses(&self) -> Result<BTreeMap<String, WebAddress>, BrokerError> {
+        let mut all = BTreeMap::new();
+        for id in self.brokers().await? {
+            let Some((said, _)) = self.read::<Value>(&format!("/loadbalance/brokers/{id}")).await? else { continue };
+            let text = |field: &str| said[field].as_str().map(str::to_owned);
+            all.insert(
+                id,
+                WebAddress { url: text("webServiceUrl").unwrap_or_default(), url_tls: text("webServiceUrlTls") },
+            );
+        }
+        Ok(all)
+    }
+
+    /// Of whoever has the bundle now, this broker included.
+    pub async fn address_of_owner(&self, bundle: &Bundle) -> Result<Option<WebAddress>, BrokerError> {
+        Ok(self.read::<NamespaceEphemeralData>(&bundle.owner_path()).await?.map(|(owner, _)| owner.web_address()))
+    }
+}

@@ -1,0 +1,109 @@
+//! Resource groups: limits that namespaces share, as far as this broker serves them.
+
+use std::sync::Arc;
+
+use broker_types::{BrokerError, BrokerErrorKind, SharedLimits, metadata_error, since_start};
+use metadata::Expected;
+use policies::{Policies, ResourceGroup};
+use rates::{Limit, Rate, Rates};
+
+use super::namespaces::{check_name, not_found};
+use super::{Tenancy, encode};
+
+/// A group's limits stay when its rates change: whoever shares them goes on sharing them.
+pub(super) struct GroupLimits {
+    /// Of the node they were read from; -1: there was none.
+    version: i64,
+    limits: SharedLimits,
+    publish: Arc<Limit>,
+    dispatch: Arc<Limit>,
+}
+
+pub(super) const RESOURCE_GROUPS: &str = "/admin/resourcegroups";
+
+fn path(group: &str) -> String {
+    format!("{RESOURCE_GROUPS}/{group}")
+}
+
+/// The group that a namespace is in.
+pub(super) fn group_of(policies: &Policies) -> Option<&str> {
+    policies.rest.get("resource_group_name").and_then(serde_json::Value::as_str)
+}
+
+impl Tenancy {
+    pub async fn resource_groups(&self) -> Result<Vec<String>, BrokerError> {
+        self.children(RESOURCE_GROUPS).await
+    }
+
+    pub async fn resource_group(&self, group: &str) -> Result<Option<ResourceGroup>, BrokerError> {
+        Ok(self.read(&path(group)).await?.map(|(group, _)| group))
+    }
+
+    /// Creates the group, or changes what is given of it.
+    pub async fn set_resource_group(&self, group: &str, given: ResourceGroup) -> Result<(), BrokerError> {
+        check_name("resource group", group)?;
+        let path = path(group);
+        loop {
+            let Some((mut present, version)) = self.read::<ResourceGroup>(&path).await? else {
+                if self.create_object(&path, &given).await? {
+                    return Ok(());
+                }
+                continue;
+            };
+            present.update(given.clone());
+            match self.store.put(&path, encode(&present), Expected::Version(version)).await {
+                Ok(_) => return Ok(()),
+                Err(error) if error.is_bad_version() => {}
+                Err(error) => return Err(metadata_error(&path, error)),
+            }
+        }
+    }
+
+    /// `NotFound`; `PreconditionFailed` while a namespace is in it.
+    pub async fn delete_resource_group(&self, group: &str) -> Result<(), BrokerError> {
+        let path = path(group);
+        if self.read::<ResourceGroup>(&path).await?.is_none() {
+            return Err(not_found("resource group", group));
+        }
+        for name in self.all_namespaces().await? {
+            let namespace = self.namespace(&name).await?;
+            if namespace.is_some_and(|namespace| group_of(&namespace.policies) == Some(group)) {
+                let message = format!("namespace `{}` is in resource group `{group}`", name.as_str());
+                return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+            }
+        }
+        self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+    }
+
+    /// The limits of a group as they are stored now. One that is not there limits nothing.
+    pub(super) async fn group_limits(&self, group: &str) -> Result<SharedLimits, BrokerError> {
+        let (stored, version) = match self.read::<ResourceGroup>(&path(group)).await? {
+            Some((stored, version)) => (stored, version),
+            None => (ResourceGroup::default(), -1),
+        };
+        let rates = |messages: Option<i32>, bytes: Option<i64>| Rates {
+            messages: messages.and_then(|rate| Rate::per_second(i64::from(rate))),
+            bytes: bytes.and_then(Rate::per_second),
+        };
+        let publish = rates(stored.publish_rate_in_msgs, stored.publish_rate_in_bytes);
+        let dispatch = rates(stored.dispatch_rate_in_msgs, stored.dispatch_rate_in_bytes);
+        let mut groups = self.groups.lock();
+        let group = groups.entry(group.to_owned()).or_insert_with(|| {
+            let [publish, dispatch] =
+                [publish, dispatch].map(|rates| Arc::new(Limit::shared(rates, self.limits.read().threads)));
+            GroupLimits { version: i64::MIN, limits: SharedLimits::default(), publish, dispatch }
+        });
+        // Of two who read at the same time the slower one may have read what is old.
+        if version > group.version || version == -1 {
+            let now = since_start();
+            group.publish.set(now, publish);
+            group.dispatch.set(now, dispatch);
+            group.version = version;
+            group.limits = SharedLimits {
+                publish: publish.is_limited().then(|| group.publish.clone()),
+                dispatch: dispatch.is_limited().then(|| group.dispatch.clone()),
+            };
+        }
+        Ok(group.limits.clone())
+    }
+}

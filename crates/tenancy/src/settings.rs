@@ -1,0 +1,35 @@
+//! Settings of brokers that operators have changed, by key.
+
+use std::collections::BTreeMap;
+
+use broker_types::BrokerError;
+use metadata::Watch;
+
+use crate::{Tenancy, TenancyLimits};
+
+const PATH: &str = "/admin/configuration";
+
+impl Tenancy {
+    pub fn set_limits(&self, limits: TenancyLimits) {
+        *self.limits.write() = limits;
+    }
+
+    pub fn watch_changed_settings(&self) -> Watch {
+        self.store.watch(PATH)
+    }
+
+    pub async fn changed_settings(&self) -> Result<BTreeMap<String, String>, BrokerError> {
+        Ok(self.read(PATH).await?.map(|(changes, _)| changes).unwrap_or_default())
+    }
+
+    /// `None`: it is not changed any more.
+    pub async fn change_setting(&self, key: &str, value: Option<&str>) -> Result<(), BrokerError> {
+        let change = |changes: &mut BTreeMap<String, String>| match value {
+            Some(value) => changes.insert(key.to_owned(), value.to_owned()).as_deref() != Some(value),
+            None => changes.remove(key).is_some(),
+        };
+        let mut first = BTreeMap::new();
+        change(&mut first);
+        self.create_or_change(PATH, &first, change).await
+    }
+}

@@ -1,0 +1,149 @@
+//! Which topics there are.
+
+use broker_types::{BrokerError, BrokerErrorKind, metadata_error};
+use bytes::Bytes;
+use managed_ledger::ManagedLedger;
+use metadata::{Expected, Watch};
+use policies::PartitionedTopicMetadata;
+use pulsar_proto::topic_name::decode_form;
+use pulsar_proto::{Domain, NamespaceName, TopicName};
+
+use super::Tenancy;
+use crate::stored_info::StoredTopicInfo;
+
+fn partitioned_path(topic: &TopicName) -> String {
+    let domain = topic.domain().as_str();
+    format!("/admin/partitioned-topics/{}/{domain}/{}", topic.namespace_str(), topic.encoded_local_name())
+}
+
+impl Tenancy {
+    /// `None`: not a partitioned topic (or one that is being deleted).
+    pub async fn partitioned(&self, topic: &TopicName) -> Result<Option<PartitionedTopicMetadata>, BrokerError> {
+        Ok(self.partitioned_or_deleted(topic).await?.filter(|metadata| !metadata.deleted))
+    }
+
+    /// Also of one that is being deleted, or whose deletion was cut short.
+    pub async fn partitioned_or_deleted(
+        &self,
+        topic: &TopicName,
+    ) -> Result<Option<PartitionedTopicMetadata>, BrokerError> {
+        Ok(self.read(&partitioned_path(topic)).await?.map(|(metadata, _)| metadata))
+    }
+
+    /// Answers false when it is there already.
+    pub async fn create_partitioned(
+        &self,
+        topic: &TopicName,
+        metadata: &PartitionedTopicMetadata,
+    ) -> Result<bool, BrokerError> {
+        self.create_object(&partitioned_path(topic), metadata).await
+    }
+
+    /// Reads, changes and writes it (again when somebody else was faster); answers what it was before. `None`: there is no
+    /// such topic, or it is being deleted.
+    pub async fn change_partitioned(
+        &self,
+        topic: &TopicName,
+        change: impl Fn(&mut PartitionedTopicMetadata),
+    ) -> Result<Option<PartitionedTopicMetadata>, BrokerError> {
+        let path = partitioned_path(topic);
+        loop {
+            let Some((before, version)) = self.read::<PartitionedTopicMetadata>(&path).await? else { return Ok(None) };
+            if before.deleted {
+                return Ok(None);
+            }
+            let mut metadata = before.clone();
+            change(&mut metadata);
+            if metadata == before {
+                return Ok(Some(before));
+            }
+            match self.store.put(&path, super::encode(&metadata), Expected::Version(version)).await {
+                Ok(_) => return Ok(Some(before)),
+                Err(error) if error.is_bad_version() => {}
+                Err(error) => return Err(metadata_error(&path, error)),
+            }
+        }
+    }
+
+    /// Takes back the mark of a deletion that failed.
+    pub async fn undelete_partitioned(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let path = partitioned_path(topic);
+        match self.read::<PartitionedTopicMetadata>(&path).await? {
+            Some((metadata, version)) if metadata.deleted => {
+                let metadata = PartitionedTopicMetadata { deleted: false, ..metadata };
+                self.write(&path, &metadata, Expected::Version(version)).await
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub async fn delete_partitioned(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let path = partitioned_path(topic);
+        match self.store.delete(&path, Expected::Any).await {
+            Err(error) if !error.is_not_found() => Err(metadata_error(&path, error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Puts a partition on the lists although nothing is stored of it yet.
+    pub async fn promise(&self, partition: &TopicName) -> Result<(), BrokerError> {
+        let path = format!("/managed-ledgers/{}", partition.managed_ledger_name());
+        match self.store.put(&path, Bytes::new(), Expected::Absent).await {
+            Err(error) if !error.is_bad_version() => Err(metadata_error(&path, error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Takes a partition off the lists if nothing was ever stored of it.
+    pub async fn break_promise(&self, partition: &TopicName) -> Result<(), BrokerError> {
+        let path = format!("/managed-ledgers/{}", partition.managed_ledger_name());
+        let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
+        let Some(node) = node.filter(|node| node.value.is_empty()) else { return Ok(()) };
+        match self.store.delete(&path, Expected::Version(node.stat.version)).await {
+            Err(error) if !error.is_not_found() && !error.is_bad_version() => Err(metadata_error(&path, error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the topic's managed ledger is there. Partitions of a partitioned topic come into being on first use.
+    pub async fn managed_ledger_exists(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        let path = format!("/managed-ledgers/{}", topic.managed_ledger_name());
+        let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
+        Ok(node.is_some_and(|node| !node.value.is_empty()))
+    }
+
+    /// Changes of what the metadata say about a persistent topic.
+    pub fn watch_topic(&self, topic: &TopicName) -> Watch {
+        self.store.watch(&format!("/managed-ledgers/{}", topic.managed_ledger_name()))
+    }
+
+    /// What is stored of a persistent topic, open or not; `None` if there is none.
+    pub async fn stored_info(&self, topic: &TopicName) -> Result<Option<StoredTopicInfo>, BrokerError> {
+        let stored = ManagedLedger::stored(&*self.store, &topic.managed_ledger_name()).await;
+        let stored = stored.map_err(|error| {
+            BrokerError::new(BrokerErrorKind::Metadata, format!("cannot read what is stored of {topic}: {error}"))
+        })?;
+        Ok(stored.map(StoredTopicInfo::from))
+    }
+
+    /// Names of the persistent topics with a managed ledger, in the order of the metadata.
+    pub async fn persistent_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
+        let path = format!("/managed-ledgers/{}/persistent", namespace.as_str());
+        Ok(decode_names(Domain::Persistent, namespace, &self.children(&path).await?))
+    }
+
+    pub async fn partitioned_topics(
+        &self,
+        domain: Domain,
+        namespace: &NamespaceName,
+    ) -> Result<Vec<TopicName>, BrokerError> {
+        let path = format!("/admin/partitioned-topics/{}/{}", namespace.as_str(), domain.as_str());
+        Ok(decode_names(domain, namespace, &self.children(&path).await?))
+    }
+}
+
+fn decode_names(domain: Domain, namespace: &NamespaceName, encoded: &[String]) -> Vec<TopicName> {
+    // A node whose name no topic could have was not written by a broker: it is no topic.
+    let decode = |name: &String| TopicName::of(domain, namespace, &decode_form(name)?).ok();
+    encoded.iter().filter_map(decode).collect()
+}

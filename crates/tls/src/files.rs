@@ -1,0 +1,93 @@
+//! Certificates and keys from PEM files.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use rustls::{InconsistentKeys, RootCertStore};
+
+use crate::TlsError;
+use crate::old::is_old;
+
+/// The authorities of a whole system take a quarter of a megabyte.
+const LARGEST_FILE: u64 = 16 * 1024 * 1024;
+
+/// Who somebody is: two PEM files, which may be the same.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Identity {
+    /// The certificate, then those that lead to its authority.
+    pub certificates: PathBuf,
+    /// PKCS#8, PKCS#1 or SEC1, not encrypted.
+    pub key: PathBuf,
+}
+
+impl Identity {
+    /// Key and certificate, which belong together.
+    pub(crate) fn load(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, TlsError> {
+        let chain = certificates(&self.certificates)?;
+        let path = || self.key.clone();
+        let key = provider
+            .key_provider
+            .load_private_key(private_key(&self.key)?)
+            .map_err(|source| TlsError::UnusableKey { path: path(), source })?;
+        let is_old = chain.first().is_some_and(is_old);
+        let identity = CertifiedKey::new(chain, key);
+        match identity.keys_match() {
+            Ok(()) | Err(rustls::Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(Arc::new(identity)),
+            Err(rustls::Error::InconsistentKeys(_)) => {
+                Err(TlsError::OtherKey { key: path(), certificate: self.certificates.clone() })
+            }
+            // The library cannot compare them.
+            Err(_) if is_old => Ok(Arc::new(identity)),
+            Err(source) => Err(TlsError::UnusableCertificate { path: self.certificates.clone(), source }),
+        }
+    }
+}
+
+/// Authorities that are believed.
+pub(crate) fn authorities(path: &Path) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates(path)? {
+        roots.add(certificate).map_err(|source| TlsError::UnusableAuthority { path: path.to_owned(), source })?;
+    }
+    Ok(roots)
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let text = read(path)?;
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+    match found.map_err(|source| TlsError::Pem { path: path.to_owned(), source })? {
+        none if none.is_empty() => Err(TlsError::NoCertificate { path: path.to_owned() }),
+        some => Ok(some),
+    }
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let text = read(path)?;
+    let has = |mark: &[u8]| text.windows(mark.len()).any(|window| window == mark);
+    // The second is how OpenSSL marked them before PKCS#8.
+    if has(b"BEGIN ENCRYPTED PRIVATE KEY") || has(b"Proc-Type: 4,ENCRYPTED") {
+        return Err(TlsError::EncryptedKey { path: path.to_owned() });
+    }
+    PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
+        pem::Error::NoItemsFound => TlsError::NoKey { path: path.to_owned() },
+        source => TlsError::Pem { path: path.to_owned(), source },
+    })
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+    let mut text = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(LARGEST_FILE + 1).read_to_end(&mut text));
+    match read {
+        Err(source) => Err(TlsError::Unreadable { path: path.to_owned(), source }),
+        Ok(_) if text.len() as u64 > LARGEST_FILE => {
+            Err(TlsError::TooLarge { path: path.to_owned(), limit: LARGEST_FILE })
+        }
+        Ok(_) => Ok(text),
+    }
+}

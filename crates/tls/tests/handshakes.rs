@@ -1,0 +1,223 @@
+//! Who gets in with which certificate, and which files are refused.
+
+#![allow(clippy::unwrap_used, reason = "test code outside of test functions")]
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose};
+use tempfile::TempDir;
+use tls::rustls::pki_types::pem::PemObject as _;
+use tls::rustls::pki_types::{CertificateDer, ServerName};
+use tls::{ClientSettings, ClientTls, Clients, Identity, ServerSettings, ServerTls, Speaking};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+/// Files of two authorities, `ca` and `others`, and of those that they have signed.
+struct Files {
+    folder: TempDir,
+}
+
+impl Files {
+    fn new() -> Files {
+        let files = Files { folder: tempfile::tempdir().unwrap() };
+        let authorities = ["ca", "others"].map(|name| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+            let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+            fs::write(files.path(name), authority.pem()).unwrap();
+            authority
+        });
+        for (name, host, signer, expires) in [
+            ("server", "localhost", 0, 4000),
+            ("expired", "localhost", 0, 2001),
+            ("elsewhere", "example.com", 0, 4000),
+            ("strange", "localhost", 1, 4000),
+            ("app", "app", 0, 4000),
+            ("expired-app", "app", 0, 2001),
+            ("strange-app", "app", 1, 4000),
+        ] {
+            let mut params = CertificateParams::new([host.to_owned()]).unwrap();
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.not_before = rcgen::date_time_ymd(2000, 1, 1);
+            params.not_after = rcgen::date_time_ymd(expires, 1, 1);
+            let key = KeyPair::generate().unwrap();
+            let certificate = params.signed_by(&key, &authorities[signer]).unwrap();
+            fs::write(files.path(name), certificate.pem()).unwrap();
+            fs::write(files.path(&format!("{name}.key")), key.serialize_pem()).unwrap();
+        }
+        files
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn identity(&self, name: &str) -> Identity {
+        Identity { certificates: self.path(name), key: self.path(&format!("{name}.key")) }
+    }
+
+    fn server(&self, name: &str, clients: Clients) -> ServerSettings {
+        ServerSettings {
+            identity: self.identity(name),
+            trusted: Some(self.path("ca")),
+            clients,
+            speaking: Speaking::default(),
+            refresh: Some(Duration::ZERO),
+            protocols: Vec::new(),
+        }
+    }
+
+    fn client(&self, name: Option<&str>) -> ClientSettings {
+        let identity = name.map(|name| self.identity(name));
+        ClientSettings { trusted: Some(self.path("ca")), identity, ..ClientSettings::default() }
+    }
+}
+
+/// The certificate that the server knows the client by, once a byte went there and back; or what both sides say.
+async fn shake_hands(server: &ServerTls, client: &ClientTls) -> Result<Option<Vec<u8>>, String> {
+    let (here, there) = tokio::io::duplex(1 << 16);
+    let accepting = async {
+        let mut stream = server.acceptor().accept(there).await?;
+        let byte = stream.read_u8().await?;
+        stream.write_u8(byte).await?;
+        stream.flush().await?;
+        Ok::<_, std::io::Error>(server.peer_certificate(stream.get_ref().1))
+    };
+    let connecting = async {
+        let name = ServerName::try_from("localhost").unwrap();
+        let mut stream = client.connector().connect(name, here).await?;
+        stream.write_u8(7).await?;
+        stream.flush().await?;
+        stream.read_u8().await
+    };
+    match tokio::join!(accepting, connecting) {
+        (Ok(known), Ok(7)) => Ok(known),
+        said => Err(format!("{said:?}")),
+    }
+}
+
+#[tokio::test]
+async fn who_gets_in() {
+    let files = Files::new();
+    let der = |name: &str| CertificateDer::from_pem_file(files.path(name)).unwrap().to_vec();
+    let (any, any_shown) = (Clients::Any { must_show: false }, Clients::Any { must_show: true });
+    // The server's certificate, whom it lets in, the client's certificate; whether the server knows the client, or why not.
+    for (server, clients, client, expected) in [
+        ("server", Clients::Wanted, None, Ok(false)),
+        ("server", Clients::Wanted, Some("app"), Ok(true)),
+        ("server", Clients::Wanted, Some("strange-app"), Err("UnknownIssuer")),
+        ("server", Clients::Wanted, Some("expired-app"), Err("Expired")),
+        ("server", Clients::Required, None, Err("NoCertificatesPresented")),
+        ("server", Clients::Required, Some("app"), Ok(true)),
+        ("server", any, None, Ok(false)),
+        ("server", any, Some("app"), Ok(true)),
+        ("server", any, Some("strange-app"), Ok(false)),
+        ("server", any, Some("expired-app"), Ok(false)),
+        ("server", any_shown, None, Err("NoCertificatesPresented")),
+        ("server", any_shown, Some("strange-app"), Ok(false)),
+        ("expired", Clients::Wanted, None, Err("Expired")),
+        ("elsewhere", Clients::Wanted, None, Err("NotValidForName")),
+        ("strange", Clients::Wanted, None, Err("UnknownIssuer")),
+    ] {
+        let case = format!("{server}, {clients:?}, {client:?}");
+        let (on_server, on_client) = (files.server(server, clients), files.client(client));
+        let known = shake_hands(&ServerTls::new(on_server).unwrap(), &ClientTls::new(on_client).unwrap()).await;
+        match (known, expected) {
+            (Ok(known), Ok(is_known)) => assert_eq!(known, client.filter(|_| is_known).map(der), "{case}"),
+            (Err(error), Err(expected)) => assert!(error.contains(expected), "{case}: {error}"),
+            (known, _) => panic!("{case}: {known:?}, expected {expected:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn what_a_client_may_be_told_to_overlook() {
+    let files = Files::new();
+    for (server, checks_host, allows_anybody, gets_in) in [
+        ("elsewhere", true, false, false),
+        ("elsewhere", false, false, true),
+        ("strange", false, false, false),
+        ("expired", false, false, false),
+        ("strange", true, true, true),
+    ] {
+        let on_server = ServerTls::new(files.server(server, Clients::Wanted)).unwrap();
+        let on_client = ClientTls::new(ClientSettings { checks_host, allows_anybody, ..files.client(None) }).unwrap();
+        let met = shake_hands(&on_server, &on_client).await;
+        assert_eq!(met.is_ok(), gets_in, "{server}, {checks_host}, {allows_anybody}: {met:?}");
+    }
+}
+
+#[tokio::test]
+async fn changed_files_are_taken_and_damaged_ones_are_not() {
+    let files = Files::new();
+    let server = ServerTls::new(files.server("server", Clients::Wanted)).unwrap();
+    let client = ClientTls::new(files.client(None)).unwrap();
+    let replace = |name: &str, by: &str| fs::copy(files.path(by), files.path(name)).unwrap();
+    assert!(shake_hands(&server, &client).await.is_ok());
+    fs::write(files.path("server"), "-----BEGIN CERTIFICATE-----\nAAAA").unwrap();
+    assert!(shake_hands(&server, &client).await.is_ok());
+    replace("server", "strange");
+    assert!(shake_hands(&server, &client).await.is_ok(), "its key is not there yet");
+    replace("server.key", "strange.key");
+    assert!(shake_hands(&server, &client).await.unwrap_err().contains("UnknownIssuer"));
+}
+
+#[test]
+fn files_that_are_refused_by_name() {
+    let files = Files::new();
+    let write = |name: &str, text: &str| fs::write(files.path(name), text).unwrap();
+    write("empty", "");
+    write("cut", "-----BEGIN CERTIFICATE-----\nMIIB");
+    write("no-key", "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n");
+    write("locked", "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n");
+    for (certificates, key, trusted, blamed, expected) in [
+        ("server", "app.key", "ca", "app.key", "does not belong to the certificate"),
+        ("none", "server.key", "ca", "none", "cannot read"),
+        ("empty", "server.key", "ca", "empty", "no certificate in"),
+        ("cut", "server.key", "ca", "cut", "as PEM"),
+        ("server", "empty", "ca", "empty", "no private key in"),
+        ("server", "no-key", "ca", "no-key", "cannot use the private key"),
+        ("server", "locked", "ca", "locked", "openssl pkey -in"),
+        ("server", "server.key", "empty", "empty", "no certificate in"),
+    ] {
+        let identity = Identity { certificates: files.path(certificates), key: files.path(key) };
+        let settings =
+            ServerSettings { identity, trusted: Some(files.path(trusted)), ..files.server("server", Clients::Wanted) };
+        let error = ServerTls::new(settings).unwrap_err().to_string();
+        let blamed = files.path(blamed).display().to_string();
+        assert!(error.contains(expected) && error.contains(&blamed), "{error}");
+    }
+    let nobody = ServerSettings { trusted: None, ..files.server("server", Clients::Required) };
+    assert!(ServerTls::new(nobody).unwrap_err().to_string().contains("no file names the authorities"));
+}
+
+/// As the commands in the original's documentation make them.
+#[tokio::test]
+async fn clients_with_certificates_of_the_first_version() {
+    let files = Files::new();
+    let old = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/version-1");
+    let identity = |name: &str| Identity { certificates: old.join(name), key: old.join("app.key") };
+    let any = Clients::Any { must_show: false };
+    for version in ["TLSv1.2", "TLSv1.3"] {
+        for (trusted, clients, client, expected) in [
+            (old.join("ca"), Clients::Required, "app", Ok(true)),
+            (old.join("ca"), any, "app", Ok(true)),
+            (files.path("ca"), Clients::Wanted, "app", Err("UnknownIssuer")),
+            (files.path("ca"), any, "app", Ok(false)),
+            // Of an authority that has only the name of the trusted one.
+            (old.join("ca"), Clients::Wanted, "forged", Err("BadSignature")),
+        ] {
+            let speaking = Speaking::parse(version, "").unwrap();
+            let server = ServerSettings { trusted: Some(trusted), speaking, ..files.server("server", clients) };
+            let client = ClientSettings { identity: Some(identity(client)), ..files.client(None) };
+            let known = shake_hands(&ServerTls::new(server).unwrap(), &ClientTls::new(client).unwrap()).await;
+            match expected {
+                Ok(is_known) => assert_eq!(known.map(|known| known.is_some()), Ok(is_known), "{version}"),
+                Err(why) => assert!(known.as_ref().is_err_and(|said| said.contains(why)), "{version}: {known:?}"),
+            }
+        }
+    }
+}

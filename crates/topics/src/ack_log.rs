@@ -1,0 +1,368 @@
+//! The log of what transactions have acknowledged on one subscription: a managed ledger beside the topic's, with a task of its own.
+//!
+//! A shell. The topic gives [`Order`]s and hears [`News`]; what they mean is decided in `topic::pending_acks`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bookkeeper_proto::{AddDone, AddSink};
+use broker_types::{BrokerError, BrokerErrorKind};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::{LocalBoxFuture, try_join_all};
+use futures_util::stream::FuturesUnordered;
+use ledger::Chain;
+use managed_ledger::{
+    Ack, CacheBudget, Context, CursorId, Effect, Effects, Entry, Event, InitialPosition, ManagedLedger,
+    ManagedLedgerConfig, NewCursor, NewEntry, Now, OpenError, OpenOptions, Position, Read, ReadError, ReadLimit,
+    Retention, TaskResult,
+};
+use pulsar_proto::TopicName;
+use pulsar_proto::topic_name::encode_form;
+use tokio::sync::mpsc;
+use transactions::formats::pending_ack_log::{self, CURSOR, NAME_SUFFIX};
+use transactions::pending_acks::Record;
+
+use crate::backoff::Backoff;
+use crate::mailbox::Reply;
+use crate::stats::LogStats;
+use crate::topic::log_stats;
+
+/// The property of a log that names its topic. The name of the log does not: subscription `b-c` of topic `a` and subscription `c`
+/// of topic `a-b` have the same.
+const TOPIC_PROPERTY: &str = "hulse.topic";
+
+const READ: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
+
+/// For the shard to run. It ends at once, without closing anything, when nobody can give orders any more.
+pub(crate) struct AckLog {
+    pub topic: TopicName,
+    pub subscription: Arc<str>,
+    /// Of the topic.
+    pub config: ManagedLedgerConfig,
+    /// It may hold something, so opening it is never given up.
+    pub exists: bool,
+    pub now: Now,
+    /// Bounded by the topic, which refuses acknowledgements when too many are under way.
+    pub orders: mpsc::UnboundedReceiver<(Now, Order)>,
+}
+
+pub(crate) enum Order {
+    /// Answered by [`News::Written`], in order.
+    Write(Record),
+    /// These records are not needed, nor any up to `through`. With a token [`News::Forgotten`] answers.
+    Forget {
+        records: Vec<Position>,
+        through: Position,
+        token: Option<u64>,
+    },
+    Stats(Reply<LogStats>),
+    Tick,
+    Close,
+    Delete,
+}
+
+pub(crate) enum News {
+    /// With the entries that are needed, oldest first.
+    Opened(Vec<(Position, Vec<Record>)>),
+    CannotOpen(BrokerError),
+    /// After an error nobody knows whether the record is there.
+    Written(Result<Position, BrokerError>),
+    Forgotten(u64, Result<(), BrokerError>),
+    /// Somebody else has opened it.
+    Fenced,
+    /// The last news.
+    Ended,
+}
+
+/// Those of the topic's cursors that have such a log.
+pub(crate) async fn find(context: &Context, topic: &TopicName, of: &ManagedLedger) -> Result<Vec<String>, OpenError> {
+    let look = async |name: &str| {
+        let found = whose(context, topic, name).await?;
+        Ok((found == Whose::Own).then(|| name.to_owned()))
+    };
+    Ok(try_join_all(of.cursors().map(|(_, name)| look(name))).await?.into_iter().flatten().collect())
+}
+
+/// Deletes a log that is not open. One that stays holds only what open transactions have acknowledged.
+pub(crate) async fn delete(context: &Context, topic: &TopicName, subscription: &str) {
+    let deleted = async {
+        match whose(context, topic, subscription).await? {
+            Whose::Own => ManagedLedger::delete(context, &name_of(topic, subscription)).await,
+            Whose::Nobodys | Whose::Others => Ok(()),
+        }
+    };
+    if let Err(error) = deleted.await {
+        tracing::warn!(%topic, subscription, error = %Chain(&error), "cannot delete the log of pending acknowledgements; it stays as garbage");
+    }
+}
+
+fn name_of(topic: &TopicName, subscription: &str) -> String {
+    format!("{}-{}{NAME_SUFFIX}", topic.managed_ledger_name(), encode_form(subscription))
+}
+
+#[derive(PartialEq, Eq)]
+enum Whose {
+    Nobodys,
+    Own,
+    Others,
+}
+
+async fn whose(context: &Context, topic: &TopicName, subscription: &str) -> Result<Whose, OpenError> {
+    let stored = match ManagedLedger::stored(&*context.metadata, &name_of(topic, subscription)).await {
+        // The subscription's name just fits into a path, and that of its log does not.
+        Err(OpenError::Metadata { source, .. }) if source.is_invalid_path() => None,
+        stored => stored?,
+    };
+    let Some(stored) = stored else { return Ok(Whose::Nobodys) };
+    // The original names none.
+    let named = stored.info.properties.iter().find(|property| property.key == TOPIC_PROPERTY);
+    Ok(if named.is_none_or(|named| named.value == topic.as_str()) { Whose::Own } else { Whose::Others })
+}
+
+/// What becomes of a log when its task ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Then {
+    Keep,
+    Delete,
+}
+
+impl AckLog {
+    pub(crate) async fn run(mut self, context: Context, tell: impl Fn(News)) {
+        // Nobody reads what is written.
+        let context = Context { cache: Arc::new(CacheBudget::new(0)), ..context };
+        let mut backoff = Backoff::default();
+        let then = loop {
+            let error = match self.open(&context, &tell).await {
+                Ok((log, cursor)) => break self.serve(log, cursor, &tell).await,
+                Err(error) => error,
+            };
+            tell(News::CannotOpen(error.clone()));
+            if !self.exists {
+                break Then::Keep;
+            }
+            tracing::error!(topic = %self.topic, subscription = %self.subscription, %error,
+                "cannot read what transactions have acknowledged: the subscription waits, trying again");
+            backoff.failed(self.now.monotonic_ms);
+            if let Some(then) = self.rest(backoff, &error).await {
+                break then;
+            }
+        };
+        if then == Then::Delete {
+            delete(&context, &self.topic, &self.subscription).await;
+        }
+        tell(News::Ended);
+    }
+
+    async fn open(&self, context: &Context, tell: &impl Fn(News)) -> Result<(Driven, CursorId), BrokerError> {
+        let name = name_of(&self.topic, &self.subscription);
+        let found = whose(context, &self.topic, &self.subscription).await.map_err(|error| failed(&name, &error))?;
+        if found == Whose::Others {
+            let message = format!("the log `{name}` is that of another topic: give the subscription another name");
+            return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
+        }
+        let config =
+            ManagedLedgerConfig { adds_entry_metadata: false, retention: Retention::default(), ..self.config.clone() };
+        let options = OpenOptions {
+            owner: 0,
+            create_if_missing: true,
+            config: Some(Arc::new(config)),
+            properties: vec![(TOPIC_PROPERTY.to_owned(), self.topic.to_string())],
+            now: self.now,
+        };
+        let ledger = ManagedLedger::open(context, &name, options).await.map_err(|error| failed(&name, &error))?;
+        let mut log = Driven::new(ledger, context.clone(), self.now);
+        let cursor = log.cursor().await?;
+        tell(News::Opened(log.needed(cursor).await?));
+        Ok((log, cursor))
+    }
+
+    /// `None`: it is time for another attempt to open it.
+    async fn rest(&mut self, backoff: Backoff, error: &BrokerError) -> Option<Then> {
+        while !backoff.is_due(self.now.monotonic_ms) {
+            let Some((now, order)) = self.orders.recv().await else { return Some(Then::Keep) };
+            self.now = now;
+            match order {
+                Order::Close => return Some(Then::Keep),
+                Order::Delete => return Some(Then::Delete),
+                Order::Stats(reply) => drop(reply.send(Err(error.clone()))),
+                Order::Tick => {}
+                Order::Write(_) | Order::Forget { .. } => unreachable!("these follow the news that it is open"),
+            }
+        }
+        None
+    }
+
+    async fn serve(&mut self, mut log: Driven, cursor: CursorId, tell: &impl Fn(News)) -> Then {
+        let mut closing = None;
+        loop {
+            // Answers first: somebody waits for them. Neither branch loses anything when it is dropped.
+            let next = tokio::select! {
+                biased;
+                effect = log.next() => {
+                    let name = log.ledger.name();
+                    match effect {
+                        Effect::Added { position, .. } => tell(News::Written(Ok(position))),
+                        Effect::AddFailed { error, .. } => tell(News::Written(Err(failed(name, &error)))),
+                        Effect::AckDone { token, result } => {
+                            tell(News::Forgotten(token, result.map_err(|error| failed(name, &error))));
+                        }
+                        Effect::Fenced { .. } => {
+                            tell(News::Fenced);
+                            return Then::Keep;
+                        }
+                        // What was not stored is recovered by whoever opens it next.
+                        Effect::Closed { .. } => return closing.unwrap_or(Then::Keep),
+                        _ => {}
+                    }
+                    continue;
+                }
+                next = self.orders.recv() => next,
+            };
+            let Some((now, order)) = next else { return Then::Keep };
+            log.now = now;
+            let (ledger, out) = (&mut log.ledger, &mut log.effects);
+            match order {
+                Order::Write(record) => {
+                    let payload = Bytes::from(pending_ack_log::write(&record));
+                    let entry = NewEntry { payload_crc: crc32c::crc32c(&payload), payload, messages: 1, token: 0 };
+                    ledger.add(now, entry, out);
+                }
+                Order::Forget { records, through, token } => {
+                    // Oldest first: the end of a transaction is never forgotten before what it held.
+                    let later = records.into_iter().filter(|position| *position > through);
+                    let mut last = Ack::Cumulative { position: through, remaining: Vec::new() };
+                    for position in later {
+                        ledger.ack(now, cursor, &last, None, out);
+                        last = Ack::Individual { position, remaining: Vec::new() };
+                    }
+                    ledger.ack(now, cursor, &last, token, out);
+                }
+                Order::Stats(reply) => drop(reply.send(Ok(log_stats(ledger)))),
+                Order::Tick => ledger.tick(now, out),
+                Order::Close | Order::Delete if closing.is_some() => {}
+                Order::Close | Order::Delete => {
+                    closing = Some(if matches!(order, Order::Delete) { Then::Delete } else { Then::Keep });
+                    ledger.close(now, 0, out);
+                }
+            }
+        }
+    }
+}
+
+fn failed(log: &str, error: &dyn std::error::Error) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::Persistence, format!("cannot use the log `{log}`: {}", Chain(error)))
+}
+
+/// A managed ledger with what performs its writes and tasks.
+struct Driven {
+    ledger: ManagedLedger,
+    context: Context,
+    /// Of the last order: a second old at most.
+    now: Now,
+    effects: Effects,
+    answers: VecDeque<Effect>,
+    sink: Arc<dyn AddSink>,
+    added: mpsc::UnboundedReceiver<Vec<AddDone>>,
+    tasks: FuturesUnordered<LocalBoxFuture<'static, TaskResult>>,
+}
+
+struct Sink(mpsc::UnboundedSender<Vec<AddDone>>);
+
+impl AddSink for Sink {
+    fn added(&self, done: Vec<AddDone>) {
+        // A log that was given up waits for nothing.
+        let _ = self.0.send(done);
+    }
+}
+
+impl Driven {
+    fn new(ledger: ManagedLedger, context: Context, now: Now) -> Self {
+        let (sink, added) = mpsc::unbounded_channel();
+        let (effects, answers, tasks) = Default::default();
+        Self { ledger, context, now, effects, answers, sink: Arc::new(Sink(sink)), added, tasks }
+    }
+
+    /// The next effect that is an answer. Nothing is lost when this is dropped.
+    async fn next(&mut self) -> Effect {
+        loop {
+            for effect in self.effects.drain(..) {
+                match effect {
+                    Effect::Append { bookie, op } => bookie.add(op, &self.sink),
+                    Effect::Run(task) => {
+                        let context = self.context.clone();
+                        self.tasks.push(Box::pin(async move { task.run(&context).await }));
+                    }
+                    answer => self.answers.push_back(answer),
+                }
+            }
+            if let Some(answer) = self.answers.pop_front() {
+                return answer;
+            }
+            // Tasks first, because they are few. Both keep what is not taken.
+            tokio::select! {
+                biased;
+                Some(result) = self.tasks.next() => self.ledger.on_event(self.now, Event::Finished(result), &mut self.effects),
+                Some(done) = self.added.recv() => self.ledger.appended(self.now, done, &mut self.effects),
+            }
+        }
+    }
+
+    async fn cursor(&mut self) -> Result<CursorId, BrokerError> {
+        if let Some(cursor) = self.ledger.cursor_named(CURSOR) {
+            return Ok(cursor);
+        }
+        let new = NewCursor {
+            name: CURSOR.to_owned(),
+            initial: InitialPosition::Earliest,
+            durable: true,
+            properties: Vec::new(),
+            cursor_properties: Vec::new(),
+        };
+        self.ledger.create_cursor(self.now, new, 0, &mut self.effects);
+        loop {
+            if let Effect::CursorCreated { result, .. } = self.next().await {
+                return result.map_err(|error| failed(self.ledger.name(), &error));
+            }
+        }
+    }
+
+    async fn needed(&mut self, cursor: CursorId) -> Result<Vec<(Position, Vec<Record>)>, BrokerError> {
+        let (mut needed, mut from) = (Vec::new(), Position::EARLIEST);
+        loop {
+            from = self.ledger.next_unacked(cursor, from);
+            let entries = match self.read(from).await {
+                Ok(entries) => entries,
+                Err(error) => {
+                    let behind = self.ledger.skip_lost(self.now, cursor, from, &error, &mut self.effects);
+                    let behind = behind.ok_or_else(|| failed(self.ledger.name(), &error))?;
+                    tracing::error!(log = self.ledger.name(), position = %from, error = %Chain(&error),
+                        "acknowledgements of transactions are lost: their messages come again (autoSkipNonRecoverableData)");
+                    from = behind;
+                    continue;
+                }
+            };
+            let Some(last) = entries.last() else { break };
+            from = last.position.next_entry();
+            for entry in entries.iter().filter(|entry| !self.ledger.is_acked(cursor, entry.position)) {
+                let records = pending_ack_log::read(&entry.payload());
+                needed.push((entry.position, records.map_err(|error| failed(self.ledger.name(), &error))?));
+            }
+        }
+        self.ledger.forget_reader(0);
+        Ok(needed)
+    }
+
+    /// None at the end.
+    async fn read(&mut self, from: Position) -> Result<Vec<Entry>, ReadError> {
+        match self.ledger.read(0, from, READ, &mut self.effects) {
+            Read::Ready(entries) => Ok(entries),
+            Read::AtEnd => Ok(Vec::new()),
+            Read::Pending => loop {
+                if let Effect::EntriesRead { result, .. } = self.next().await {
+                    break result;
+                }
+            },
+        }
+    }
+}

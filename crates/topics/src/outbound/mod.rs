@@ -1,0 +1,12 @@
+//! What topics send to connections, and the memory it may hold.
+
+mod ack_receipt;
+mod budget;
+mod outbox;
+mod slots;
+
+pub(crate) use self::ack_receipt::AckReceipt;
+pub use self::budget::OutboundBudget;
+pub(crate) use self::outbox::Admission;
+pub use self::outbox::{Comeback, Outbox, Outgoing, OutgoingMessage, unpinned};
+pub(crate) use self::slots::{OutSlot, Outboxes};

@@ -1,0 +1,1003 @@
+//! A shard: one thread that owns topics. It drains its mailbox, feeds the topics, performs their effects in the order given,
+//! and hands each connection at the end of the turn what the turn had for it.
+//!
+//! Time and tasks are its [`Ground`]'s: tokio's in production ([`start_shard`]), a simulator's where whole clusters are played
+//! ([`run_shard`]).
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::hash::Hash;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bookkeeper_proto::{AddDone, AddSink, LedgerId};
+use broker_types::{
+    BrokerConfig, BrokerError, BrokerErrorKind, Bundle, InForce, Namespace, is_coordinator_log, since_start,
+    topic_not_found,
+};
+use ledger::Chain;
+use ledger::placement::Groups;
+use managed_ledger::{
+    Context, Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, OpenError, OpenOptions, Retention,
+    TaskResult, quorums_of_policy,
+};
+use policies::Effective;
+use pulsar_proto::{NamespaceName, TopicName, TxnId};
+use rustc_hash::FxHashMap;
+use tokio::sync::{Notify, Semaphore, oneshot};
+
+use crate::ack_log::{self, News};
+use crate::backoff::Backoff;
+use crate::chores::compacting::CompactingError;
+use crate::chores::{Chore, ChoreDone};
+use crate::mailbox::{Command, Grant, Reply, TopicRequest};
+use crate::outbound::Outboxes;
+use crate::stats::ShardMetrics;
+use crate::topic::{Env, Passing, Topic, TopicLog, Turn, Window};
+
+/// How often topics hear that time passes. Nothing ticks while there are none.
+const TICK: Duration = Duration::from_secs(1);
+
+/// What a shard stands on: a clock, and somebody who runs its tasks beside it, all on one thread.
+pub trait Ground: 'static {
+    type Sleep: Future<Output = ()> + 'static;
+
+    fn now(&self) -> Now;
+
+    /// Ends when so much time has passed.
+    fn sleep(&self, time: Duration) -> Self::Sleep;
+
+    /// Lets a sleep, ended or not, begin anew.
+    fn sleep_again(&self, sleep: Pin<&mut Self::Sleep>, time: Duration);
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static);
+}
+
+/// The thread's own runtime, and its [`LocalSet`](tokio::task::LocalSet).
+struct Thread;
+
+impl Ground for Thread {
+    type Sleep = tokio::time::Sleep;
+
+    #[expect(clippy::disallowed_methods, reason = "the shell reads the clock for its cores")]
+    fn now(&self) -> Now {
+        let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+        let since_start = since_start();
+        Now { unix_ms, monotonic_ms: since_start.as_millis() as u64, monotonic_us: since_start.as_micros() as u64 }
+    }
+
+    fn sleep(&self, time: Duration) -> Self::Sleep {
+        tokio::time::sleep(time)
+    }
+
+    fn sleep_again(&self, sleep: Pin<&mut Self::Sleep>, time: Duration) {
+        sleep.reset(tokio::time::Instant::now() + time);
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        // Whoever needs its end has a way of his own to hear of it.
+        drop(tokio::task::spawn_local(task));
+    }
+}
+
+/// What a shard's own tasks bring back.
+enum Arrival {
+    Finished {
+        topic: u64,
+        result: TaskResult,
+    },
+    Opened {
+        key: u64,
+        name: TopicName,
+        grant: Grant,
+        result: Result<Stored, OpenError>,
+    },
+    Deleted {
+        name: TopicName,
+        result: Result<(), OpenError>,
+        reply: Reply<()>,
+    },
+    Chore {
+        topic: u64,
+        done: ChoreDone,
+    },
+    AckLog {
+        topic: u64,
+        subscription: Arc<str>,
+        news: News,
+    },
+    /// The time has come that the topic asked for.
+    Time {
+        topic: u64,
+    },
+}
+
+/// What there is of a topic.
+struct Stored {
+    ledger: Box<ManagedLedger>,
+    /// Subscriptions that have a log of pending acknowledgements.
+    ack_logs: Vec<String>,
+}
+
+/// Where they bring it. Same thread, no lock.
+#[derive(Default)]
+struct Arrivals {
+    queue: RefCell<Vec<Arrival>>,
+    notify: Notify,
+}
+
+impl Arrivals {
+    fn push(&self, arrival: Arrival) {
+        self.queue.borrow_mut().push(arrival);
+        self.notify.notify_one();
+    }
+}
+
+enum Slot {
+    /// Being opened; these wait for it.
+    Loading(Vec<(Grant, TopicRequest)>),
+    Open(u64),
+    /// Closed, and what it has stored is being deleted.
+    Deleting,
+}
+
+/// What the shard still does.
+enum Service {
+    Full,
+    /// No topic is opened any more, and all are being closed. These are told when nobody has a producer or consumer: everybody
+    /// has heard then what became of what he sent.
+    Leaving(Vec<oneshot::Sender<()>>),
+    /// The same, and the shard ends with its last topic.
+    Ending,
+}
+
+/// The settings for one of so many shards.
+fn share_of(mut config: BrokerConfig, count: usize) -> BrokerConfig {
+    config.compaction.memory_bytes /= count;
+    config
+}
+
+/// A burst is not kept for ever.
+fn shrink<K: Eq + Hash, V>(map: &mut FxHashMap<K, V>) {
+    if map.capacity() > 1024 && map.len() < map.capacity() / 8 {
+        map.shrink_to(2 * map.len());
+    }
+}
+
+struct FailedOpening {
+    error: BrokerError,
+    backoff: Backoff,
+}
+
+/// So many topics that cannot be opened are remembered.
+const MAX_FAILED: usize = 10_000;
+
+struct Shard<G> {
+    ground: G,
+    env: Env,
+    context: Context,
+    sink: Arc<dyn AddSink>,
+    arrivals: Rc<Arrivals>,
+    topics: FxHashMap<u64, Topic>,
+    names: FxHashMap<TopicName, Slot>,
+    /// Topics that could not be opened, and are not tried again at once: whoever asks learns why.
+    failed: FxHashMap<TopicName, FailedOpening>,
+    /// Openings that wait because enough are under way.
+    queued: VecDeque<(TopicName, Grant)>,
+    loading: usize,
+    out: Outboxes,
+    next_key: u64,
+    /// Topics with something to dispatch.
+    dirty: Vec<u64>,
+    /// Topics whose caches hold something.
+    caching: Vec<u64>,
+    /// Where the windows of the caches were when those were last looked at.
+    swept: u64,
+    effects: Effects,
+    /// Of the last topic whose managed ledger has settings of its own.
+    last_config: Option<Arc<ManagedLedgerConfig>>,
+    chores: Vec<Chore>,
+    /// Topics are compacted one after the other, each with all the memory that this shard has for it.
+    compacting: Rc<Semaphore>,
+    /// How many shards there are.
+    count: usize,
+    max_unused_topics: usize,
+    /// When inactive topics were last looked for.
+    inactive_checked_ms: u64,
+    /// Of what all its topics count together.
+    window: Window,
+    /// What is left at least of a metadata session when this process falls silent.
+    session_left_ms: u64,
+    /// Of the present term of ownership: what was granted before it is void.
+    term: u64,
+    /// Bundles that were given back, with the last tenure that is over.
+    unloaded: FxHashMap<Bundle, u64>,
+    /// As last told, for topics that are opened.
+    oldest_transactions: Option<Arc<[TxnId]>>,
+    service: Service,
+}
+
+impl<G: Ground> Shard<G> {
+    /// One of `count`.
+    fn new(index: usize, count: usize, mut env: Env, context: Context, ground: G) -> Self {
+        env.config = share_of(env.config, count);
+        let sink: Arc<dyn AddSink> = env.mailbox.clone();
+        let max_unused_topics = (env.config.max_unused_topics / count).max(1);
+        let session = context.metadata.session().current();
+        let session_left_ms = u64::try_from(session.timeout.as_millis()).unwrap_or(u64::MAX) / 2;
+        Self {
+            inactive_checked_ms: ground.now().monotonic_ms,
+            window: Window::new(ground.now().monotonic_ms),
+            ground,
+            out: Outboxes::new(index, env.outbound.clone()),
+            env,
+            context,
+            sink,
+            last_config: None,
+            max_unused_topics,
+            arrivals: Rc::default(),
+            topics: FxHashMap::default(),
+            names: FxHashMap::default(),
+            failed: FxHashMap::default(),
+            queued: VecDeque::new(),
+            loading: 0,
+            next_key: 0,
+            dirty: Vec::new(),
+            caching: Vec::new(),
+            swept: 0,
+            effects: Effects::new(),
+            chores: Vec::new(),
+            compacting: Rc::new(Semaphore::new(1)),
+            count,
+            session_left_ms,
+            term: 0,
+            unloaded: FxHashMap::default(),
+            oldest_transactions: None,
+            service: Service::Full,
+        }
+    }
+
+    /// Runs until it was told to stop and every topic is closed.
+    async fn run(mut self) {
+        let mailbox = self.env.mailbox.clone();
+        let arrivals = self.arrivals.clone();
+        let mut batch: Vec<Command> = Vec::new();
+        let mut last_tick = self.ground.now().monotonic_ms;
+        let mut last_turn = last_tick;
+        // One timer for all turns: registering a new one in each of them wakes this thread's own poll every time.
+        let mut alarm = std::pin::pin!(self.ground.sleep(TICK));
+        loop {
+            // No order matters: each branch only wakes, and the turn below looks at everything. Both waits keep their
+            // wake-up when they are dropped.
+            tokio::select! {
+                biased;
+                () = mailbox.posted() => {}
+                () = arrivals.notify.notified() => {}
+                () = alarm.as_mut(), if !self.topics.is_empty() => self.ground.sleep_again(alarm.as_mut(), TICK),
+            }
+            let now = self.ground.now();
+            // With open topics there is a turn at least every second. Who stood still for longer than the session may have lasted has
+            // lost it, whether the news has come or not: what clients sent meanwhile belongs to the next owners.
+            if now.monotonic_ms - last_turn > self.session_left_ms && !self.topics.is_empty() {
+                tracing::warn!(still_ms = now.monotonic_ms - last_turn, "this process stood still: closing all topics");
+                self.close_all(now, |_| true);
+            }
+            last_turn = now.monotonic_ms;
+            mailbox.take(&mut batch);
+            for command in batch.drain(..) {
+                self.command(command, now);
+            }
+            // A burst is not kept for ever.
+            if batch.capacity() > 4096 {
+                batch = Vec::new();
+            }
+            let arrived = std::mem::take(&mut *arrivals.queue.borrow_mut());
+            for arrival in arrived {
+                self.arrived(arrival, now);
+            }
+            if now.monotonic_ms.saturating_sub(last_tick) >= TICK.as_millis() as u64 {
+                last_tick = now.monotonic_ms;
+                self.ground.sleep_again(alarm.as_mut(), TICK);
+                self.tick(now);
+            }
+            self.finish_turn(now);
+            shrink(&mut self.topics);
+            shrink(&mut self.names);
+            shrink(&mut self.failed);
+            match &mut self.service {
+                Service::Full => {}
+                Service::Leaving(waiting) if !waiting.is_empty() && self.topics.values().all(Topic::is_deserted) => {
+                    for reply in waiting.drain(..) {
+                        // Who asked may have given up.
+                        let _ = reply.send(());
+                    }
+                }
+                Service::Leaving(_) => {}
+                Service::Ending if self.names.is_empty() => break,
+                Service::Ending => {}
+            }
+            // Connections live on this thread, too: they get their turn even when the mailbox is never empty.
+            tokio::task::yield_now().await;
+        }
+        mailbox.close();
+    }
+
+    fn command(&mut self, command: Command, now: Now) {
+        match command {
+            Command::Publish { topic, producer, publish } => {
+                self.with(topic, now, |topic, turn| topic.publish(producer, publish, turn));
+            }
+            Command::Dropped { topic, producer, publish } => {
+                self.with(topic, now, |topic, turn| topic.dropped(producer, publish, turn));
+            }
+            Command::Consumer { topic, consumer, command } => {
+                self.with(topic, now, |topic, turn| topic.consumer_command(consumer, command, turn));
+            }
+            Command::CloseProducer { topic, producer, reply } => {
+                self.with(topic, now, |topic, turn| topic.close_producer(producer, reply, turn));
+            }
+            Command::Added(done) => self.added(done, now),
+            Command::Open { topic, grant, request } => self.open(topic, grant, request, now),
+            Command::Unload { topic, reply } => match self.names.get_mut(&topic) {
+                Some(Slot::Open(key)) => {
+                    let key = *key;
+                    self.with(key, now, |topic, turn| topic.close(reply, turn));
+                }
+                // After those who wait for it already; there is always one.
+                Some(Slot::Loading(waiting)) if !waiting.is_empty() => {
+                    let grant = waiting[0].0.clone();
+                    waiting.push((grant, TopicRequest::Close { reply }));
+                }
+                Some(Slot::Loading(_) | Slot::Deleting) => {
+                    let message = format!("topic {topic} is being deleted");
+                    drop(reply.send(Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))));
+                }
+                None => {
+                    // Somebody may have repaired what kept it from opening: the next request tries at once.
+                    self.failed.remove(&topic);
+                    drop(reply.send(Ok(())));
+                }
+            },
+            Command::Passing { namespace, reply } => {
+                let is_one = |name: &&TopicName| !name.is_persistent() && name.namespace() == namespace;
+                drop(reply.send(self.names.keys().filter(is_one).cloned().collect()));
+            }
+            Command::Metrics { detail, reply } => {
+                let topics = self.topics.values().map(|topic| topic.metrics(detail, now)).collect();
+                drop(reply.send(ShardMetrics {
+                    topics,
+                    publishes: self.env.publishes.read(),
+                    recent_publishes: self.env.publishes.recent(),
+                }));
+            }
+            Command::CheckQuotas { reply } => {
+                let keys: Vec<u64> = self.topics.keys().copied().collect();
+                for key in keys {
+                    self.with(key, now, Topic::check_quotas);
+                }
+                // Who asked may have given up.
+                let _ = reply.send(());
+            }
+            Command::OldestTransactions(oldest) => {
+                let keys: Vec<u64> = self.topics.keys().copied().collect();
+                for key in keys {
+                    self.with(key, now, |topic, turn| topic.end_transactions_before(&oldest, turn));
+                }
+                self.oldest_transactions = Some(oldest);
+            }
+            Command::Policies { name, namespace, policies } => self.new_policies(&name, &namespace, &policies, now),
+            Command::TopicPolicies { topic, policies } => {
+                let is_one = |(name, slot): (&TopicName, &Slot)| match slot {
+                    Slot::Open(key) if name.partitioned_topic() == topic => Some(*key),
+                    // One that is being opened asks when it is open.
+                    Slot::Open(_) | Slot::Loading(_) | Slot::Deleting => None,
+                };
+                let open: Vec<u64> = self.names.iter().filter_map(is_one).collect();
+                open.into_iter().for_each(|key| self.put_in_force(key, &policies, now));
+            }
+            Command::Settings(config, limits) => {
+                self.env.limits = limits;
+                self.env.config = share_of((*config).clone(), self.count);
+                let open: Vec<u64> = self.topics.keys().copied().collect();
+                for key in open {
+                    self.with(key, now, Topic::take_over_settings);
+                }
+            }
+            Command::CloseBundle { bundle, tenure, reply } => self.close_bundle(bundle, tenure, reply, now),
+            Command::NewTerm { term } => {
+                self.term = self.term.max(term);
+                self.failed.clear();
+                self.close_all(now, |topic| topic.term < term);
+            }
+            Command::Resume { outbox } => {
+                for topic in self.out.resumed(outbox) {
+                    self.mark_dirty(topic);
+                }
+            }
+            Command::Room => self.retry_starved(),
+            // Not awaited here: what runs on it has an owner elsewhere (a door), which ends it before the shard stops.
+            Command::Spawn(make) => self.ground.spawn(make()),
+            Command::SendClientsAway { reply } => {
+                match &mut self.service {
+                    Service::Full => self.service = Service::Leaving(vec![reply]),
+                    Service::Leaving(waiting) => waiting.push(reply),
+                    // The dropped sender tells.
+                    Service::Ending => {}
+                }
+                self.close_all(now, |_| true);
+            }
+            Command::Stop => {
+                self.service = Service::Ending;
+                self.close_all(now, |_| true);
+            }
+        }
+    }
+
+    fn new_policies(&mut self, name: &NamespaceName, namespace: &Arc<Namespace>, policies: &InForce, now: Now) {
+        let mut open = Vec::new();
+        for (_, slot) in self.names.iter_mut().filter(|(topic, _)| topic.namespace() == *name) {
+            match slot {
+                Slot::Open(key) => open.push(*key),
+                Slot::Loading(waiting) => {
+                    waiting.iter_mut().for_each(|(grant, _)| grant.namespace = namespace.clone());
+                }
+                Slot::Deleting => {}
+            }
+        }
+        open.into_iter().for_each(|key| self.put_in_force(key, policies, now));
+    }
+
+    fn put_in_force(&mut self, topic: u64, policies: &InForce, now: Now) {
+        let Some(name) = self.topics.get(&topic).map(|topic| topic.name.clone()) else { return };
+        let (policies, group) = (policies.of(&name), policies.group());
+        let config = self.ledger_config(&name, &policies);
+        self.with(topic, now, |topic, turn| topic.set_policies(policies, group, config, turn));
+    }
+
+    /// The settings of the managed ledger of a topic with these policies.
+    fn ledger_config(&mut self, name: &TopicName, policies: &Effective) -> Arc<ManagedLedgerConfig> {
+        let config = self.config_by_policies(policies);
+        if is_coordinator_log(name) {
+            // Records of what is over are of no use to anybody.
+            let retention = Retention::default();
+            return Arc::new(ManagedLedgerConfig { adds_entry_metadata: false, retention, ..(*config).clone() });
+        }
+        config
+    }
+
+    fn config_by_policies(&mut self, policies: &Effective) -> Arc<ManagedLedgerConfig> {
+        let general = &self.context.config;
+        let retention = match &policies.retention {
+            Some(policy) => Retention::from_policy(policy.retention_time_in_minutes, policy.retention_size_in_mb),
+            None => general.retention,
+        };
+        let lazy_cursor_interval = match &policies.persistence {
+            Some(policy) => ManagedLedgerConfig::interval_of_rate(policy.managed_ledger_max_mark_delete_rate),
+            None => general.lazy_cursor_interval,
+        };
+        let quorums = match &policies.persistence {
+            Some(policy) => quorums_of_policy(
+                policy.bookkeeper_ensemble,
+                policy.bookkeeper_write_quorum,
+                policy.bookkeeper_ack_quorum,
+            ),
+            None => general.quorums,
+        };
+        let groups = policies
+            .bookie_affinity
+            .as_ref()
+            .and_then(|names| Groups::parse(names.primary.as_deref()?, names.secondary.as_deref().unwrap_or_default()));
+        // Topics whose settings are the same share them: there may be many.
+        let is_same = |config: &ManagedLedgerConfig| {
+            (config.retention, config.lazy_cursor_interval, config.quorums, &config.groups)
+                == (retention, lazy_cursor_interval, quorums, &groups)
+        };
+        if is_same(general) {
+            return general.clone();
+        }
+        if !self.last_config.as_deref().is_some_and(is_same) {
+            let config =
+                ManagedLedgerConfig { retention, lazy_cursor_interval, quorums, groups, ..(**general).clone() };
+            self.last_config = Some(Arc::new(config));
+        }
+        self.last_config.clone().unwrap_or_else(|| self.context.config.clone())
+    }
+
+    fn close_bundle(&mut self, bundle: Bundle, tenure: u64, reply: oneshot::Sender<()>, now: Now) {
+        let is_inside = |topic: &&Topic| bundle.covers(&topic.name);
+        let keys: Vec<u64> = self.topics.values().filter(is_inside).map(|topic| topic.key).collect();
+        self.unloaded.insert(bundle, tenure);
+        let mut closing = Vec::new();
+        for key in keys {
+            let (closed, is_closed) = oneshot::channel();
+            self.with(key, now, |topic, turn| topic.close(closed, turn));
+            closing.push(is_closed);
+        }
+        self.ground.spawn(async move {
+            for is_closed in closing {
+                // Whatever became of it, it is not open any more.
+                let _ = is_closed.await;
+            }
+            // Who asked may have given up.
+            let _ = reply.send(());
+        });
+    }
+
+    fn is_leaving(&self) -> bool {
+        !matches!(self.service, Service::Full)
+    }
+
+    /// Whether what was granted does not count any more.
+    fn is_void(&self, name: &TopicName, grant: &Grant) -> bool {
+        let is_unloaded = || {
+            let bundle = grant.namespace.bundles.of(name.namespace_str(), name.bundle_hash());
+            self.unloaded.get(&bundle).is_some_and(|tenure| grant.tenure <= *tenure)
+        };
+        grant.term < self.term || !self.unloaded.is_empty() && is_unloaded()
+    }
+
+    fn close_all(&mut self, now: Now, which: impl Fn(&Topic) -> bool) {
+        let keys: Vec<u64> = self.topics.values().filter(|topic| which(topic)).map(|topic| topic.key).collect();
+        for key in keys {
+            // Nobody waits for the single topic.
+            let (reply, _) = oneshot::channel();
+            self.with(key, now, |topic, turn| topic.close(reply, turn));
+        }
+    }
+
+    /// One commit: each topic gets its own in the order they were written.
+    fn added(&mut self, done: Vec<AddDone>, now: Now) {
+        self.context.cache.block_written();
+        let mut done = done.into_iter().peekable();
+        while let Some(first) = done.next() {
+            let owner = first.owner;
+            let others = std::iter::from_fn(|| done.next_if(|next| next.owner == owner));
+            let run = std::iter::once(first).chain(others);
+            self.with(owner, now, |topic, turn| topic.appended(run, turn));
+        }
+    }
+
+    /// Lets a topic do something and performs what comes of it.
+    fn with(&mut self, key: u64, now: Now, act: impl FnOnce(&mut Topic, &mut Turn<'_>)) {
+        // A topic that is gone: its clients have been told.
+        let Some(topic) = self.topics.get_mut(&key) else { return };
+        let mut turn = Turn {
+            now,
+            effects: &mut self.effects,
+            out: &mut self.out,
+            env: &self.env,
+            chores: &mut self.chores,
+            next_key: &mut self.next_key,
+        };
+        act(topic, &mut turn);
+        self.perform(key, now);
+    }
+
+    /// Performs effects in order, and what they lead to, until nothing is left.
+    fn perform(&mut self, key: u64, now: Now) {
+        let Some(topic) = self.topics.get_mut(&key) else { return };
+        let mut batch = Effects::new();
+        while !self.effects.is_empty() {
+            std::mem::swap(&mut batch, &mut self.effects);
+            for effect in batch.drain(..) {
+                match effect {
+                    Effect::Append { bookie, op } => bookie.add(op, &self.sink),
+                    Effect::Run(task) => {
+                        let (context, arrivals) = (self.context.clone(), self.arrivals.clone());
+                        // Ends with the topic's close, which waits for it, or with the runtime.
+                        self.ground.spawn(async move {
+                            let result = task.run(&context).await;
+                            arrivals.push(Arrival::Finished { topic: key, result });
+                        });
+                    }
+                    effect => {
+                        let mut turn = Turn {
+                            now,
+                            effects: &mut self.effects,
+                            out: &mut self.out,
+                            env: &self.env,
+                            chores: &mut self.chores,
+                            next_key: &mut self.next_key,
+                        };
+                        topic.on_effect(effect, &mut turn);
+                    }
+                }
+            }
+            // Keeps the larger buffer for the next time.
+            if self.effects.is_empty() {
+                std::mem::swap(&mut batch, &mut self.effects);
+                break;
+            }
+        }
+        if topic.dirty && !topic.listed {
+            topic.listed = true;
+            self.dirty.push(key);
+        }
+        for chore in self.chores.drain(..) {
+            let (context, arrivals, compacting) =
+                (self.context.clone(), self.arrivals.clone(), self.compacting.clone());
+            // Ends by itself, or with the runtime. A topic that is gone does not hear of it.
+            self.ground.spawn(async move {
+                let done = run(chore, context, &compacting).await;
+                arrivals.push(Arrival::Chore { topic: key, done });
+            });
+        }
+        while let Some(log) = topic.new_ack_logs.pop() {
+            let (arrivals, subscription) = (self.arrivals.clone(), log.subscription.clone());
+            let tell =
+                move |news| arrivals.push(Arrival::AckLog { topic: key, subscription: subscription.clone(), news });
+            // Ends with the topic's close, which waits for it.
+            self.ground.spawn(log.run(self.context.clone(), tell));
+        }
+        if let Some(at_ms) = topic.call_at_ms.take() {
+            let arrivals = self.arrivals.clone();
+            let sleep = self.ground.sleep(Duration::from_millis(at_ms.saturating_sub(now.monotonic_ms)));
+            // Ends by itself, and nobody minds if the topic or the shard ends before.
+            self.ground.spawn(async move {
+                sleep.await;
+                arrivals.push(Arrival::Time { topic: key });
+            });
+        }
+        if !topic.caching && topic.has_cached() {
+            topic.caching = true;
+            self.caching.push(key);
+        }
+        if topic.is_closed() {
+            let name = topic.name.clone();
+            let (delete, version) = (topic.delete.take(), topic.stored_version());
+            let (others, ack_logs) = (topic.other_ledgers(), topic.ack_logs());
+            tracing::info!(topic = %name, "topic closed");
+            self.topics.remove(&key);
+            self.names.remove(&name);
+            if let Some(reply) = delete {
+                self.delete(name, version, others, ack_logs, reply);
+            }
+        }
+    }
+
+    /// Deletes what a closed topic has stored, unless another broker has opened it since: this one may have lost it without
+    /// knowing. Nobody opens it here before that has ended.
+    fn delete(
+        &mut self,
+        name: TopicName,
+        version: Option<i64>,
+        others: Vec<LedgerId>,
+        ack_logs: Vec<Arc<str>>,
+        reply: Reply<()>,
+    ) {
+        let Some(version) = version else { return drop(reply.send(Ok(()))) };
+        self.names.insert(name.clone(), Slot::Deleting);
+        let (context, arrivals) = (self.context.clone(), self.arrivals.clone());
+        self.ground.spawn(async move {
+            let result = ManagedLedger::delete_closed(&context, &name.managed_ledger_name(), version).await;
+            for ledger in others.into_iter().filter(|_| result.is_ok()) {
+                if let Err(error) = context.ledgers.delete(ledger).await {
+                    tracing::warn!(topic = %name, %ledger, %error, "cannot delete a ledger of the topic; it stays as garbage");
+                }
+            }
+            for subscription in ack_logs.iter().filter(|_| result.is_ok()) {
+                ack_log::delete(&context, &name, subscription).await;
+            }
+            arrivals.push(Arrival::Deleted { name, result, reply });
+        });
+    }
+
+    fn mark_dirty(&mut self, key: u64) {
+        if let Some(topic) = self.topics.get_mut(&key)
+            && !topic.listed
+        {
+            topic.listed = true;
+            self.dirty.push(key);
+        }
+    }
+
+    /// Caches of topics without a turn of their own must not hold blocks that the windows have passed: not on this shard,
+    /// nor on one that has nothing to do.
+    fn sweep_caches(&mut self) {
+        let edge = self.context.cache.edge();
+        if edge == self.swept {
+            return;
+        }
+        self.swept = edge;
+        let topics = &mut self.topics;
+        self.caching.retain(|key| topics.get_mut(key).is_some_and(Topic::expire_cache));
+        self.env.outbound.wake_shards();
+    }
+
+    fn finish_turn(&mut self, now: Now) {
+        while !self.dirty.is_empty() {
+            for key in std::mem::take(&mut self.dirty) {
+                self.with(key, now, |topic, turn| {
+                    topic.listed = false;
+                    topic.dispatch(turn);
+                });
+            }
+        }
+        for topic in self.out.flush() {
+            self.mark_dirty(topic);
+        }
+        self.sweep_caches();
+        if !self.dirty.is_empty() {
+            self.arrivals.notify.notify_one();
+        }
+    }
+
+    fn retry_starved(&mut self) {
+        for topic in self.out.starved() {
+            self.mark_dirty(topic);
+        }
+    }
+
+    fn tick(&mut self, now: Now) {
+        // Nobody tells when a little has become free, and for a small message that is enough.
+        self.retry_starved();
+        if self.window.ended(now.monotonic_ms, self.env.config.stats_window.as_millis() as u64).is_some() {
+            self.env.publishes.roll();
+        }
+        let keys: Vec<u64> = self.topics.keys().copied().collect();
+        for key in keys {
+            self.with(key, now, |topic, turn| topic.tick(turn));
+        }
+        self.delete_inactive(now);
+        self.close_unused(now);
+    }
+
+    fn delete_inactive(&mut self, now: Now) {
+        let Some(policy) = self.env.config.inactive_topics else { return };
+        if u128::from(now.monotonic_ms - self.inactive_checked_ms) < policy.check_interval.as_millis() {
+            return;
+        }
+        self.inactive_checked_ms = now.monotonic_ms;
+        let keys: Vec<u64> = self.topics.keys().copied().collect();
+        for key in keys {
+            self.with(key, now, |topic, turn| topic.delete_if_inactive(turn));
+        }
+    }
+
+    /// Closes those that nobody has used for longest when there are too many.
+    fn close_unused(&mut self, now: Now) {
+        let unused = |topic: &Topic| topic.unused_since_ms().map(|since_ms| (since_ms, topic.key));
+        let mut all: Vec<(u64, u64)> = self.topics.values().filter_map(unused).collect();
+        let surplus = all.len().saturating_sub(self.max_unused_topics);
+        if surplus == 0 {
+            return;
+        }
+        all.sort_unstable();
+        for (_, key) in all.into_iter().take(surplus) {
+            // Nobody waits for it.
+            let (reply, _) = oneshot::channel();
+            self.with(key, now, |topic, turn| topic.close(reply, turn));
+        }
+    }
+
+    fn arrived(&mut self, arrival: Arrival, now: Now) {
+        match arrival {
+            Arrival::Finished { topic, result } => {
+                self.with(topic, now, |topic, turn| topic.on_event(Event::Finished(result), turn));
+            }
+            Arrival::Opened { key, name, grant, result } => {
+                self.loading -= 1;
+                self.opened(key, name, grant, result, now);
+                self.load_queued(now);
+            }
+            Arrival::Chore { topic, done } => self.with(topic, now, |topic, turn| topic.chore_done(done, turn)),
+            Arrival::AckLog { topic, subscription, news } => {
+                self.with(topic, now, |topic, turn| topic.ack_log_news(&subscription, news, turn));
+            }
+            Arrival::Time { topic } => self.with(topic, now, Topic::time_came),
+            Arrival::Deleted { name, result, reply } => {
+                self.names.remove(&name);
+                let result = result.map_err(|error| {
+                    let message = format!("cannot delete topic {name}: {}", Chain(&error));
+                    BrokerError::new(BrokerErrorKind::Metadata, message)
+                });
+                drop(reply.send(result));
+            }
+        }
+    }
+
+    /// A request for a topic: now if it is open, later if it is being opened.
+    fn open(&mut self, name: TopicName, grant: Grant, request: TopicRequest, now: Now) {
+        if self.is_leaving() {
+            return request.refuse(BrokerError::stopping());
+        }
+        if self.is_void(&name, &grant) {
+            let message = format!("topic {name} is not owned by this broker any more");
+            return request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
+        }
+        match self.names.get_mut(&name) {
+            Some(Slot::Open(key)) => {
+                let key = *key;
+                self.with(key, now, |topic, turn| topic.request(request, turn));
+            }
+            Some(Slot::Loading(waiting)) => waiting.push((grant, request)),
+            Some(Slot::Deleting) => {
+                let message = format!("topic {name} is being deleted");
+                request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
+            }
+            // Nothing is read for it: it is there as soon as somebody wants it.
+            None if !name.is_persistent() && grant.create => {
+                self.next_key += 1;
+                self.begin(self.next_key, &name, &grant, TopicLog::Passing(Passing::default()), now);
+                self.open(name, grant, request, now);
+            }
+            None if !name.is_persistent() => request.refuse(topic_not_found(&name)),
+            None => {
+                if let Some(failed) = self.failed.get(&name)
+                    && !failed.backoff.is_due(now.monotonic_ms)
+                {
+                    return request.refuse(failed.error.clone());
+                }
+                self.names.insert(name.clone(), Slot::Loading(vec![(grant.clone(), request)]));
+                self.queued.push_back((name, grant));
+                self.load_queued(now);
+            }
+        }
+    }
+
+    fn load_queued(&mut self, now: Now) {
+        while self.loading < self.env.config.max_concurrent_topic_loads
+            && let Some((name, grant)) = self.queued.pop_front()
+        {
+            self.loading += 1;
+            self.next_key += 1;
+            let key = self.next_key;
+            let (context, arrivals) = (self.context.clone(), self.arrivals.clone());
+            let options = OpenOptions {
+                owner: key,
+                create_if_missing: grant.create,
+                config: Some(self.ledger_config(&name, &grant.policies.of(&name))),
+                properties: Vec::new(),
+                now,
+            };
+            let has_transactions = self.env.config.transactions.is_some();
+            self.ground.spawn(async move {
+                let opened = async {
+                    let ledger = Box::new(ManagedLedger::open(&context, &name.managed_ledger_name(), options).await?);
+                    let ack_logs =
+                        if has_transactions { ack_log::find(&context, &name, &ledger).await? } else { Vec::new() };
+                    Ok(Stored { ledger, ack_logs })
+                };
+                let result = opened.await;
+                arrivals.push(Arrival::Opened { key, name, grant, result });
+            });
+        }
+    }
+
+    /// From here on the topic is open.
+    fn begin(&mut self, key: u64, name: &TopicName, grant: &Grant, log: TopicLog, now: Now) {
+        tracing::info!(topic = %name, "topic opened");
+        let policies = grant.policies.of(name);
+        let config = self.ledger_config(name, &policies);
+        let mut turn = Turn {
+            now,
+            effects: &mut self.effects,
+            out: &mut self.out,
+            env: &self.env,
+            chores: &mut self.chores,
+            next_key: &mut self.next_key,
+        };
+        let topic = Topic::new(key, name.clone(), grant.term, policies.clone(), log, &mut turn);
+        self.topics.insert(key, topic);
+        self.names.insert(name.clone(), Slot::Open(key));
+        let group = grant.policies.group();
+        self.with(key, now, |topic, turn| topic.set_policies(policies, group, config, turn));
+    }
+
+    fn opened(&mut self, key: u64, name: TopicName, grant: Grant, result: Result<Stored, OpenError>, now: Now) {
+        let waiting = match self.names.remove(&name) {
+            Some(Slot::Loading(waiting)) => waiting,
+            Some(Slot::Open(_) | Slot::Deleting) | None => {
+                unreachable!("a topic stays in its loading slot until its opening ends")
+            }
+        };
+        match result {
+            // The bundle was lost meanwhile: whoever owns it now has fenced the ledger, or will.
+            Ok(_) if self.is_leaving() || self.is_void(&name, &grant) => {
+                let error =
+                    BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("topic {name} is not owned any more"));
+                waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
+            }
+            Ok(Stored { ledger, ack_logs }) => {
+                self.failed.remove(&name);
+                // Policies may have changed while it was opened; those who wait have been told.
+                let newest = waiting.first().map_or(&grant, |(grant, _)| grant);
+                self.begin(key, &name, newest, TopicLog::Managed(ledger), now);
+                if let Some(oldest) = self.oldest_transactions.clone() {
+                    self.with(key, now, |topic, turn| topic.end_transactions_before(&oldest, turn));
+                }
+                for subscription in ack_logs {
+                    self.with(key, now, |topic, turn| topic.read_ack_log(&subscription, turn));
+                }
+                for (grant, request) in waiting {
+                    self.open(name.clone(), grant, request, now);
+                }
+            }
+            Err(OpenError::NotFound { .. }) => {
+                // Somebody who may create it came while it was looked for by somebody who may not.
+                let (may, may_not): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|(grant, _)| grant.create);
+                for (_, request) in may_not {
+                    let message = format!("Topic {name} not found");
+                    request.refuse(BrokerError::new(BrokerErrorKind::TopicNotFound, message));
+                }
+                for (grant, request) in may {
+                    self.open(name.clone(), grant, request, now);
+                }
+            }
+            Err(error) => {
+                tracing::warn!(topic = %name, error = %Chain(&error), "cannot open topic");
+                let kind = match &error {
+                    OpenError::Contended { .. } => BrokerErrorKind::ServiceNotReady,
+                    OpenError::Ledger { .. } => BrokerErrorKind::Persistence,
+                    _ => BrokerErrorKind::Metadata,
+                };
+                let error = BrokerError::new(kind, format!("cannot open topic {name}: {}", Chain(&error)));
+                waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
+                self.opening_failed(name, error, now);
+            }
+        }
+    }
+
+    fn opening_failed(&mut self, name: TopicName, error: BrokerError, now: Now) {
+        if self.failed.len() >= MAX_FAILED {
+            self.failed.retain(|_, failed| !failed.backoff.is_stale(now.monotonic_ms));
+        }
+        let mut backoff = self.failed.get(&name).map_or(Backoff::default(), |failed| failed.backoff);
+        if backoff.is_stale(now.monotonic_ms) {
+            backoff = Backoff::default();
+        }
+        backoff.failed(now.monotonic_ms);
+        if self.failed.len() < MAX_FAILED || self.failed.contains_key(&name) {
+            self.failed.insert(name, FailedOpening { error, backoff });
+        }
+    }
+}
+
+async fn run(chore: Chore, context: Context, compacting: &Semaphore) -> ChoreDone {
+    let Chore::Compact(_) = &chore else { return chore.run(&context.ledgers).await };
+    let _turn = compacting.acquire().await.expect("it is never closed");
+    // A whole topic passes through the processor: not on the thread that serves all others. This one goes on driving sockets and timers
+    // for both.
+    let runtime = tokio::runtime::Handle::current();
+    let done = tokio::task::spawn_blocking(move || runtime.block_on(chore.run(&context.ledgers)));
+    done.await.unwrap_or_else(|error| ChoreDone::Compacted(Err(CompactingError::Broken(error.to_string()))))
+}
+
+/// A shard on any ground, one of `count`. Ends when it was told to stop and every topic is closed.
+pub fn run_shard(
+    index: usize,
+    count: usize,
+    env: Env,
+    storage: Context,
+    ground: impl Ground,
+) -> impl Future<Output = ()> {
+    Shard::new(index, count, env, storage, ground).run()
+}
+
+/// Starts the thread of a shard. The receiver resolves when it has ended.
+pub fn start_shard(
+    index: usize,
+    count: usize,
+    env: Env,
+    storage: Context,
+) -> Result<oneshot::Receiver<()>, BrokerError> {
+    let cannot = |error: std::io::Error| {
+        BrokerError::new(BrokerErrorKind::Unknown, format!("cannot start shard {index}: {error}"))
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(cannot)?;
+    let (end, ended) = oneshot::channel();
+    std::thread::Builder::new()
+        .name(format!("shard-{index}"))
+        .spawn(move || {
+            let local = tokio::task::LocalSet::new();
+            local.block_on(&runtime, Shard::new(index, count, env, storage, Thread).run());
+            drop(local);
+            runtime.shutdown_background();
+            // Nobody may wait any more.
+            let _ = end.send(());
+        })
+        .map_err(cannot)?;
+    Ok(ended)
+}

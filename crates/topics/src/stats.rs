@@ -1,0 +1,586 @@
+//! What topics tell about themselves, in the shapes of the admin REST (the field names are public).
+
+mod transactions;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use policies::PartitionedTopicMetadata;
+use serde::{Deserialize, Serialize};
+
+pub use self::transactions::{BufferStats, LogStats, MessageState, PendingAckStats, TransactionCounts};
+pub use crate::topic::{PUBLISH_US, PublishCounts, ReadRate, Spread, StorageMetrics};
+
+/// What of a topic's numbers is wanted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StatsDetail {
+    pub publishers: bool,
+    pub consumers: bool,
+    /// Bytes behind each subscription; else -1.
+    pub backlog_size: bool,
+    /// When the first message that is not acknowledged was published: it is read for that.
+    pub earliest_time: bool,
+}
+
+impl Default for StatsDetail {
+    fn default() -> Self {
+        Self { publishers: true, consumers: true, backlog_size: true, earliest_time: false }
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TopicStats {
+    /// Non-persistent topics only, as in publishers and subscriptions: messages a second that nobody could take.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub msg_drop_rate: Option<f64>,
+    pub msg_rate_in: f64,
+    pub msg_throughput_in: f64,
+    pub msg_rate_out: f64,
+    pub msg_throughput_out: f64,
+    pub bytes_in_counter: u64,
+    pub msg_in_counter: u64,
+    pub system_topic_bytes_in_counter: u64,
+    pub bytes_out_counter: u64,
+    pub msg_out_counter: u64,
+    pub bytes_out_internal_counter: u64,
+    pub average_msg_size: f64,
+    pub msg_chunk_published: bool,
+    pub storage_size: u64,
+    pub backlog_size: u64,
+    pub backlog_quota_limit_size: i64,
+    pub backlog_quota_limit_time: i64,
+    /// Of the slowest durable subscription; -1: not known, or there is no backlog.
+    pub oldest_backlog_message_age_seconds: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oldest_backlog_message_subscription_name: Option<String>,
+    pub publish_rate_limited_times: u64,
+    pub earliest_msg_publish_time_in_backlogs: u64,
+    pub offloaded_storage_size: u64,
+    pub last_offload_ledger_id: i64,
+    pub last_offload_success_time_stamp: u64,
+    pub last_offload_failure_time_stamp: u64,
+    pub ongoing_txn_count: u64,
+    pub aborted_txn_count: u64,
+    pub committed_txn_count: u64,
+    pub publishers: Vec<PublisherStats>,
+    pub waiting_publishers: u32,
+    pub subscriptions: BTreeMap<String, SubscriptionStats>,
+    pub replication: BTreeMap<String, serde_json::Value>,
+    pub deduplication_status: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topic_epoch: Option<u64>,
+    pub non_contiguous_deleted_messages_ranges: u64,
+    pub non_contiguous_deleted_messages_ranges_serialized_size: u64,
+    pub delayed_message_index_size_in_bytes: u64,
+    pub compaction: CompactionStats,
+    pub owner_broker: String,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct CompactionStats {
+    pub last_compaction_removed_event_count: u64,
+    pub last_compaction_succeed_timestamp: u64,
+    pub last_compaction_failed_timestamp: u64,
+    pub last_compaction_duration_time_in_mills: u64,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PublisherStats {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub msg_drop_rate: Option<f64>,
+    pub access_mode: String,
+    pub msg_rate_in: f64,
+    pub msg_throughput_in: f64,
+    pub average_msg_size: f64,
+    pub chunked_message_rate: f64,
+    pub producer_id: u64,
+    pub supports_partial_producer: bool,
+    pub producer_name: String,
+    pub address: String,
+    pub connected_since: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_version: Option<String>,
+    pub metadata: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SubscriptionStats {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub msg_drop_rate: Option<f64>,
+    pub msg_rate_out: f64,
+    pub msg_throughput_out: f64,
+    pub bytes_out_counter: u64,
+    pub msg_out_counter: u64,
+    pub msg_rate_redeliver: f64,
+    pub message_ack_rate: f64,
+    pub chunked_message_rate: f64,
+    pub msg_backlog: u64,
+    pub backlog_size: i64,
+    pub earliest_msg_publish_time_in_backlog: u64,
+    pub msg_backlog_no_delayed: u64,
+    pub blocked_subscription_on_unacked_msgs: bool,
+    pub msg_delayed: u64,
+    pub msg_in_replay: u64,
+    pub unacked_messages: u64,
+    /// `Exclusive`, `Shared`, `Failover`, `Key_Shared` or `None`.
+    #[serde(rename = "type")]
+    pub sub_type: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub active_consumer_name: Option<String>,
+    pub msg_rate_expired: f64,
+    pub total_msg_expired: u64,
+    pub last_expire_timestamp: u64,
+    pub last_consumed_flow_timestamp: u64,
+    pub last_consumed_timestamp: u64,
+    pub last_acked_timestamp: u64,
+    pub last_mark_delete_advanced_timestamp: u64,
+    /// Ours: the entry that cannot be read, before which the subscription stops.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreadable_position: Option<String>,
+    pub consumers: Vec<ConsumerStats>,
+    pub is_durable: bool,
+    pub is_replicated: bool,
+    pub allow_out_of_order_delivery: bool,
+    /// `AUTO_SPLIT` or `STICKY`; only of Key_Shared.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_shared_mode: Option<String>,
+    pub consumers_after_mark_delete_position: BTreeMap<String, String>,
+    pub draining_hashes_count: u32,
+    pub draining_hashes_cleared_total: u64,
+    pub draining_hashes_unacked_messages: u32,
+    pub non_contiguous_deleted_messages_ranges: u64,
+    pub non_contiguous_deleted_messages_ranges_serialized_size: u64,
+    pub delayed_message_index_size_in_bytes: u64,
+    pub subscription_properties: BTreeMap<String, String>,
+    pub filter_processed_msg_count: u64,
+    pub filter_accepted_msg_count: u64,
+    pub filter_rejected_msg_count: u64,
+    pub filter_rescheduled_msg_count: u64,
+    pub durable: bool,
+    pub replicated: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ConsumerStats {
+    /// The role that it has proved to have, or the one for which a proxy asks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app_id: Option<String>,
+    pub msg_rate_out: f64,
+    pub msg_throughput_out: f64,
+    pub bytes_out_counter: u64,
+    pub msg_out_counter: u64,
+    pub msg_rate_redeliver: f64,
+    pub message_ack_rate: f64,
+    pub chunked_message_rate: f64,
+    pub consumer_name: String,
+    pub available_permits: i64,
+    pub unacked_messages: u64,
+    pub avg_messages_per_entry: u32,
+    pub blocked_consumer_on_unacked_msgs: bool,
+    pub draining_hashes_count: u32,
+    pub draining_hashes_cleared_total: u64,
+    pub draining_hashes_unacked_messages: u32,
+    /// Only of Key_Shared, as the ranges are.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub draining_hashes: Option<Vec<DrainingHash>>,
+    pub address: String,
+    pub connected_since: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_version: Option<String>,
+    pub last_acked_timestamp: u64,
+    pub last_consumed_timestamp: u64,
+    pub last_consumed_flow_timestamp: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_hash_range_arrays: Option<Vec<[u32; 2]>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_hash_ranges: Option<Vec<String>>,
+    pub metadata: BTreeMap<String, String>,
+    pub last_acked_time: String,
+    pub last_consumed_time: String,
+}
+
+/// A hash that has moved to another consumer, while this one still has messages of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DrainingHash {
+    pub hash: u32,
+    /// Entries.
+    pub unack_msgs: u32,
+    /// How often an entry could not be sent because of it.
+    pub blocked_attempts: u32,
+}
+
+/// The storage behind a topic.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TopicInternalStats {
+    pub entries_added_counter: u64,
+    pub number_of_entries: u64,
+    pub total_size: u64,
+    pub current_ledger_entries: u64,
+    pub current_ledger_size: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_ledger_created_timestamp: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_ledger_creation_failure_timestamp: Option<String>,
+    pub waiting_cursors_count: u32,
+    pub pending_add_entries_count: u32,
+    pub last_confirmed_entry: String,
+    pub state: String,
+    pub ledgers: Vec<LedgerStats>,
+    pub cursors: BTreeMap<String, CursorStats>,
+    pub schema_ledgers: Vec<LedgerStats>,
+    pub compacted_ledger: CompactedLedgerStats,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LedgerStats {
+    pub ledger_id: i64,
+    pub entries: u64,
+    pub size: u64,
+    pub offloaded: bool,
+    /// Only for those who ask.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metadata: Option<String>,
+    pub under_replicated: bool,
+}
+
+/// What compaction has made; -1: nothing.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct CompactedLedgerStats {
+    pub ledger_id: i64,
+    pub entries: i64,
+    pub size: i64,
+    pub offloaded: bool,
+    pub under_replicated: bool,
+}
+
+impl Default for CompactedLedgerStats {
+    fn default() -> Self {
+        Self { ledger_id: -1, entries: -1, size: -1, offloaded: false, under_replicated: false }
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct CursorStats {
+    pub mark_delete_position: String,
+    pub read_position: String,
+    pub waiting_read_op: bool,
+    pub pending_read_ops: u32,
+    pub messages_consumed_counter: u64,
+    pub cursor_ledger: i64,
+    pub cursor_ledger_last_entry: i64,
+    pub individually_deleted_messages: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_ledger_switch_timestamp: Option<String>,
+    pub state: String,
+    pub active: bool,
+    pub number_of_entries_since_first_not_acked_message: u64,
+    pub total_non_contiguous_deleted_messages_range: u64,
+    pub subscription_have_pending_read: bool,
+    pub subscription_have_pending_replay_read: bool,
+    pub properties: BTreeMap<String, i64>,
+}
+
+/// Which numbers of a topic are wanted for `/metrics` besides its own and those of its subscriptions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MetricsDetail {
+    pub consumers: bool,
+    pub producers: bool,
+}
+
+/// What a shard tells `/metrics`.
+#[derive(Clone, Debug, Default)]
+pub struct ShardMetrics {
+    pub topics: Vec<TopicMetrics>,
+    /// How long publishes took, since the broker started, and in the last whole window.
+    pub publishes: PublishCounts,
+    pub recent_publishes: PublishCounts,
+}
+
+impl ShardMetrics {
+    /// Adds another shard of the same broker.
+    pub fn merge(&mut self, mut other: Self) {
+        self.topics.append(&mut other.topics);
+        self.publishes.merge(&other.publishes);
+        self.recent_publishes.merge(&other.recent_publishes);
+    }
+}
+
+/// One topic's numbers for `/metrics`; cheap to gather (no strings are built but names).
+#[derive(Clone, Debug, Default)]
+pub struct TopicMetrics {
+    pub topic: String,
+    pub producers: u64,
+    pub subscriptions: u64,
+    pub consumers: u64,
+    pub msg_in: u64,
+    pub bytes_in: u64,
+    pub msg_out: u64,
+    pub bytes_out: u64,
+    pub rate_in: f64,
+    pub rate_out: f64,
+    /// Bytes a second.
+    pub throughput_in: f64,
+    pub throughput_out: f64,
+    pub average_msg_size: f64,
+    pub storage_size: u64,
+    /// Entries, over all subscriptions.
+    pub backlog: u64,
+    /// Bytes behind the slowest subscription.
+    pub backlog_size: u64,
+    pub backlog_quota: BacklogQuotaMetrics,
+    pub cached_bytes: u64,
+    /// Of a topic that has been written or read since it was opened.
+    pub storage: Option<StorageMetrics>,
+    /// Of a topic that has some.
+    pub transactions: Option<TransactionCounts>,
+    pub subscription_metrics: Vec<SubscriptionMetrics>,
+    pub producer_metrics: Vec<ProducerMetrics>,
+}
+
+/// Limits below 0 are none.
+#[derive(Clone, Copy, Debug)]
+pub struct BacklogQuotaMetrics {
+    pub limit_bytes: i64,
+    pub limit_seconds: i64,
+    /// As in [`TopicStats::oldest_backlog_message_age_seconds`].
+    pub age_seconds: i64,
+    /// How often messages were evicted because there was too much of them, and because they were too old.
+    pub evictions: [u64; 2],
+}
+
+impl Default for BacklogQuotaMetrics {
+    fn default() -> Self {
+        Self { limit_bytes: -1, limit_seconds: -1, age_seconds: -1, evictions: [0; 2] }
+    }
+}
+
+impl BacklogQuotaMetrics {
+    /// Adds another topic of the same namespace.
+    pub fn add(&mut self, other: &BacklogQuotaMetrics) {
+        self.limit_bytes = self.limit_bytes.max(other.limit_bytes);
+        self.limit_seconds = self.limit_seconds.max(other.limit_seconds);
+        self.age_seconds = self.age_seconds.max(other.age_seconds);
+        self.evictions = [0, 1].map(|quota| self.evictions[quota] + other.evictions[quota]);
+    }
+}
+
+/// How long it took to check all backlogs against their quotas, each time.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct QuotaChecks {
+    /// How many took up to [`QuotaChecks::BOUNDS_SECONDS`].
+    pub up_to: [u64; 5],
+    pub count: u64,
+    pub sum_seconds: f64,
+}
+
+impl QuotaChecks {
+    /// The original's.
+    pub const BOUNDS_SECONDS: [f64; 5] = [5.0, 10.0, 30.0, 60.0, 300.0];
+
+    pub fn add(&mut self, took: Duration) {
+        let seconds = took.as_secs_f64();
+        for (count, bound) in self.up_to.iter_mut().zip(Self::BOUNDS_SECONDS) {
+            *count += u64::from(seconds <= bound);
+        }
+        self.count += 1;
+        self.sum_seconds += seconds;
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct SubscriptionMetrics {
+    /// Committed and aborted ones, of a subscription that takes part in some.
+    pub transactions: Option<(u64, u64)>,
+    pub subscription: String,
+    pub backlog: u64,
+    pub unacked: u64,
+    pub consumers: u64,
+    pub msg_out: u64,
+    pub bytes_out: u64,
+    pub rate_out: f64,
+    pub throughput_out: f64,
+    pub rate_redeliver: f64,
+    pub ack_rate: f64,
+    pub rate_expired: f64,
+    pub drop_rate: f64,
+    pub total_expired: u64,
+    pub in_replay: u64,
+    pub blocked: bool,
+    pub last_expire_ms: u64,
+    pub last_acked_ms: u64,
+    pub last_flow_ms: u64,
+    pub last_consumed_ms: u64,
+    pub last_advanced_ms: u64,
+    pub consumer_metrics: Vec<ConsumerMetrics>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct ConsumerMetrics {
+    pub name: String,
+    pub id: u64,
+    pub msg_out: u64,
+    pub bytes_out: u64,
+    pub rate_out: f64,
+    pub throughput_out: f64,
+    pub rate_redeliver: f64,
+    pub ack_rate: f64,
+    pub unacked: u64,
+    pub permits: i64,
+    pub blocked: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct ProducerMetrics {
+    pub name: String,
+    pub id: u64,
+    pub rate_in: f64,
+    pub throughput_in: f64,
+    pub average_msg_size: f64,
+}
+
+/// `partitioned-stats`: the sum, and each partition if asked for.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PartitionedTopicStats {
+    #[serde(flatten)]
+    pub sum: TopicStats,
+    pub metadata: PartitionedTopicMetadata,
+    pub partitions: BTreeMap<String, TopicStats>,
+}
+
+/// `partitioned-internalStats`
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PartitionedInternalStats {
+    pub metadata: PartitionedTopicMetadata,
+    pub partitions: BTreeMap<String, TopicInternalStats>,
+}
+
+/// The sum of rates that may be there.
+fn add_rate(sum: &mut Option<f64>, other: Option<f64>) {
+    if let Some(other) = other {
+        *sum = Some(sum.unwrap_or(0.0) + other);
+    }
+}
+
+/// The earlier of two times, where 0 is none.
+fn earlier(one: u64, other: u64) -> u64 {
+    if one == 0 || other == 0 { one.max(other) } else { one.min(other) }
+}
+
+impl TopicStats {
+    /// Adds another partition, as the original does: what has the same name becomes one.
+    pub fn add(&mut self, other: &TopicStats) {
+        add_rate(&mut self.msg_drop_rate, other.msg_drop_rate);
+        self.msg_rate_in += other.msg_rate_in;
+        self.msg_throughput_in += other.msg_throughput_in;
+        self.msg_rate_out += other.msg_rate_out;
+        self.msg_throughput_out += other.msg_throughput_out;
+        self.bytes_in_counter += other.bytes_in_counter;
+        self.msg_in_counter += other.msg_in_counter;
+        self.bytes_out_counter += other.bytes_out_counter;
+        self.msg_out_counter += other.msg_out_counter;
+        self.average_msg_size = if self.msg_rate_in > 0.0 { self.msg_throughput_in / self.msg_rate_in } else { 0.0 };
+        self.msg_chunk_published |= other.msg_chunk_published;
+        self.storage_size += other.storage_size;
+        self.backlog_size += other.backlog_size;
+        self.backlog_quota_limit_size = other.backlog_quota_limit_size;
+        self.backlog_quota_limit_time = other.backlog_quota_limit_time;
+        if other.oldest_backlog_message_age_seconds > self.oldest_backlog_message_age_seconds {
+            self.oldest_backlog_message_age_seconds = other.oldest_backlog_message_age_seconds;
+            self.oldest_backlog_message_subscription_name.clone_from(&other.oldest_backlog_message_subscription_name);
+        }
+        self.earliest_msg_publish_time_in_backlogs =
+            earlier(self.earliest_msg_publish_time_in_backlogs, other.earliest_msg_publish_time_in_backlogs);
+        self.non_contiguous_deleted_messages_ranges += other.non_contiguous_deleted_messages_ranges;
+        self.publish_rate_limited_times += other.publish_rate_limited_times;
+        self.offloaded_storage_size += other.offloaded_storage_size;
+        self.waiting_publishers += other.waiting_publishers;
+        if self.deduplication_status.is_empty() {
+            self.deduplication_status.clone_from(&other.deduplication_status);
+        }
+        for publisher in &other.publishers {
+            match self.publishers.iter_mut().find(|one| one.producer_name == publisher.producer_name) {
+                Some(one) => one.add(publisher),
+                None => self.publishers.push(publisher.clone()),
+            }
+        }
+        for (name, stats) in &other.subscriptions {
+            match self.subscriptions.get_mut(name) {
+                Some(subscription) => subscription.add(stats),
+                None => _ = self.subscriptions.insert(name.clone(), stats.clone()),
+            }
+        }
+    }
+}
+
+impl PublisherStats {
+    fn add(&mut self, other: &PublisherStats) {
+        add_rate(&mut self.msg_drop_rate, other.msg_drop_rate);
+        self.msg_rate_in += other.msg_rate_in;
+        self.msg_throughput_in += other.msg_throughput_in;
+        self.average_msg_size = (self.average_msg_size + other.average_msg_size) / 2.0;
+        self.chunked_message_rate += other.chunked_message_rate;
+    }
+}
+
+impl SubscriptionStats {
+    fn add(&mut self, other: &SubscriptionStats) {
+        add_rate(&mut self.msg_drop_rate, other.msg_drop_rate);
+        self.msg_rate_out += other.msg_rate_out;
+        self.msg_throughput_out += other.msg_throughput_out;
+        self.bytes_out_counter += other.bytes_out_counter;
+        self.msg_out_counter += other.msg_out_counter;
+        self.msg_rate_redeliver += other.msg_rate_redeliver;
+        self.message_ack_rate += other.message_ack_rate;
+        self.chunked_message_rate += other.chunked_message_rate;
+        self.msg_backlog += other.msg_backlog;
+        self.backlog_size += other.backlog_size;
+        self.msg_backlog_no_delayed += other.msg_backlog_no_delayed;
+        self.blocked_subscription_on_unacked_msgs |= other.blocked_subscription_on_unacked_msgs;
+        self.earliest_msg_publish_time_in_backlog =
+            earlier(self.earliest_msg_publish_time_in_backlog, other.earliest_msg_publish_time_in_backlog);
+        self.non_contiguous_deleted_messages_ranges += other.non_contiguous_deleted_messages_ranges;
+        self.msg_delayed += other.msg_delayed;
+        self.msg_in_replay += other.msg_in_replay;
+        self.unacked_messages += other.unacked_messages;
+        self.msg_rate_expired += other.msg_rate_expired;
+        self.total_msg_expired += other.total_msg_expired;
+        self.is_replicated |= other.is_replicated;
+        self.replicated |= other.replicated;
+        if self.sub_type == "None" {
+            self.sub_type.clone_from(&other.sub_type);
+        }
+        for consumer in &other.consumers {
+            match self.consumers.iter_mut().find(|one| one.consumer_name == consumer.consumer_name) {
+                Some(one) => one.add(consumer),
+                None => self.consumers.push(consumer.clone()),
+            }
+        }
+    }
+}
+
+impl ConsumerStats {
+    fn add(&mut self, other: &ConsumerStats) {
+        self.msg_rate_out += other.msg_rate_out;
+        self.msg_throughput_out += other.msg_throughput_out;
+        self.bytes_out_counter += other.bytes_out_counter;
+        self.msg_out_counter += other.msg_out_counter;
+        self.msg_rate_redeliver += other.msg_rate_redeliver;
+        self.message_ack_rate += other.message_ack_rate;
+        self.chunked_message_rate += other.chunked_message_rate;
+        self.available_permits += other.available_permits;
+        self.unacked_messages += other.unacked_messages;
+        self.blocked_consumer_on_unacked_msgs |= other.blocked_consumer_on_unacked_msgs;
+    }
+}

@@ -1,0 +1,290 @@
+//! Key_shared: which entry goes to whom, and which has to wait.
+
+use std::collections::BTreeMap;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::Position;
+
+use super::consumer::Pending;
+use super::keyed::{Keyed, Receiver};
+use super::selector::{AssignError, Selector, Slot};
+use super::splits::Exhausted;
+use super::sticky::Refusal;
+use super::{Consumer, Deliverable, Mode, ReadKind, Subscription, Wish};
+use crate::consuming::{KeySharedMode, KeySharedPolicy, SubscriptionType};
+use crate::outbound::{Outboxes, Outgoing};
+use crate::stats::DrainingHash;
+
+/// Entries of one subscription that may wait for a consumer that declares their keys, about 80 bytes each.
+const MAX_UNCLAIMED: usize = 100_000;
+
+/// What a key_shared subscription tells about itself.
+pub(crate) struct KeyShares<'a> {
+    keyed: &'a Keyed,
+    /// Inclusive ranges of hashes by the consumer's key in the shard.
+    pub ranges: BTreeMap<u64, Vec<(u32, u32)>>,
+}
+
+impl KeyShares<'_> {
+    pub(crate) fn mode(&self) -> KeySharedMode {
+        self.keyed.policy.mode
+    }
+
+    pub(crate) fn allows_out_of_order_delivery(&self) -> bool {
+        self.keyed.policy.allow_out_of_order_delivery
+    }
+
+    /// Hashes that this consumer still holds and that now belong to another.
+    pub(crate) fn draining(&self, consumer: u64) -> Vec<DrainingHash> {
+        self.keyed.draining(consumer)
+    }
+
+    /// How many hashes of this consumer have drained.
+    pub(crate) fn drained(&self, consumer: u64) -> u64 {
+        self.keyed.drained(consumer)
+    }
+}
+
+impl Subscription {
+    pub(crate) fn key_shares(&self) -> Option<KeyShares<'_>> {
+        match &self.mode {
+            Some(Mode::KeyShared(keyed)) => {
+                let ranges = keyed.ranges(self.consumers.iter().map(|consumer| consumer.key));
+                Some(KeyShares { keyed, ranges })
+            }
+            None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::Failover(_)) => None,
+        }
+    }
+
+    /// Whether [`Deliverable::key_hash`] matters.
+    pub(crate) fn needs_keys(&self) -> bool {
+        matches!(self.mode, Some(Mode::KeyShared(_) | Mode::Exclusive(Some(_))))
+    }
+
+    /// Whether a consumer may have the keys it asks for.
+    pub(super) fn check_keys(&self, sub_type: SubscriptionType, wanted: &KeySharedPolicy) -> Result<(), BrokerError> {
+        let checked = match (sub_type, &self.mode) {
+            (SubscriptionType::Shared | SubscriptionType::Failover, _) => return Ok(()),
+            (SubscriptionType::Exclusive, _) if wanted.ranges.is_empty() => return Ok(()),
+            // An exclusive consumer with ranges is given what is in them, and the rest to nobody.
+            (SubscriptionType::Exclusive, _) => Selector::new(KeySharedMode::Sticky, None).check_add(&wanted.ranges),
+            (SubscriptionType::KeyShared, Some(Mode::KeyShared(keyed))) if !self.consumers.is_empty() => {
+                self.check_policy(&keyed.policy, wanted)?;
+                keyed.selector.check_add(&wanted.ranges)
+            }
+            (SubscriptionType::KeyShared, _) => {
+                Selector::new(wanted.mode, self.limits.ring_points).check_add(&wanted.ranges)
+            }
+        };
+        checked.map_err(|error| {
+            let message = match error {
+                AssignError::Exhausted(Exhausted { consumers }) => {
+                    format!("No more range can assigned to new consumer, assigned consumers {consumers}")
+                }
+                AssignError::Refused(Refusal::NoRanges) => "Ranges for KeyShared policy must not be empty.".to_owned(),
+                AssignError::Refused(Refusal::Backwards) => "Fixed hash range start > end".to_owned(),
+                AssignError::Refused(Refusal::Conflict(key)) => match self.consumer(key) {
+                    Some(other) => format!(
+                        "Range conflict with consumer Consumer{{subscription={}, consumerId={}, consumerName={}, address={}}}",
+                        self.name, other.consumer_id, other.name, other.peer.address
+                    ),
+                    None => "Range conflict with consumer".to_owned(),
+                },
+            };
+            BrokerError::new(BrokerErrorKind::ConsumerAssign, message)
+        })
+    }
+
+    /// The consumer that keeps one of this kind out.
+    pub(crate) fn rival(&self, sub_type: SubscriptionType, wanted: &KeySharedPolicy) -> Option<&Consumer> {
+        match (sub_type, &self.mode) {
+            (SubscriptionType::Exclusive, Some(Mode::Exclusive(_))) => self.consumers.first(),
+            (SubscriptionType::KeyShared, Some(Mode::KeyShared(keyed))) => {
+                match keyed.selector.check_add(&wanted.ranges) {
+                    Err(AssignError::Refused(Refusal::Conflict(key))) => self.consumer(key),
+                    Ok(()) | Err(_) => None,
+                }
+            }
+            _ => None,
+        }
+    }
+
+    /// All consumers agree on how keys are spread.
+    fn check_policy(&self, present: &KeySharedPolicy, wanted: &KeySharedPolicy) -> Result<(), BrokerError> {
+        let difference = if present.mode != wanted.mode {
+            let (present, wanted) = (present.mode.name(), wanted.mode.name());
+            format!(
+                "Active subscription key_shared mode of '{present}' is different than the connecting consumer's \
+                 key_shared mode '{wanted}'."
+            )
+        } else if present.allow_out_of_order_delivery != wanted.allow_out_of_order_delivery {
+            let text = match present.allow_out_of_order_delivery {
+                true => {
+                    "Active subscription allows out of order delivery while the connecting consumer does not allow it."
+                }
+                false => {
+                    "Active subscription does not allow out of order delivery while the connecting consumer allows it."
+                }
+            };
+            text.to_owned()
+        } else {
+            return Ok(());
+        };
+        let message = format!("Subscription is of different type. {difference}");
+        Err(BrokerError::new(BrokerErrorKind::ConsumerBusy, message))
+    }
+
+    /// An entry that its consumer has lost is to be sent again.
+    pub(super) fn give_back(&mut self, key: u64, position: Position, pending: Pending) {
+        self.replay.insert(position, pending.key_slot);
+        self.release(key, pending.key_slot);
+        self.offer(pending.key_slot);
+    }
+
+    /// The consumer has one entry of the slot less. True: others may have what waits of the slot.
+    pub(super) fn release(&mut self, key: u64, key_slot: Option<Slot>) -> bool {
+        let (Some(Mode::KeyShared(keyed)), Some(slot)) = (&mut self.mode, key_slot) else { return false };
+        let free = keyed.release(slot, key) && self.replay.holds(slot);
+        if free {
+            self.offer(key_slot);
+        }
+        free
+    }
+
+    pub(super) fn offer(&mut self, key_slot: Option<Slot>) {
+        if let (Some(Mode::KeyShared(keyed)), Some(slot)) = (&self.mode, key_slot) {
+            self.replay.offer(slot, keyed.receiver(slot));
+        }
+    }
+
+    /// Slots have other consumers than before.
+    pub(super) fn offer_all(&mut self) {
+        if let Some(Mode::KeyShared(keyed)) = &self.mode {
+            for slot in self.replay.slots() {
+                self.replay.offer(slot, keyed.receiver(slot));
+            }
+        }
+    }
+
+    /// How many entries may be passed over.
+    fn look_ahead(&self) -> usize {
+        let limits = &self.limits;
+        let consumers = self.consumers.len();
+        match (limits.look_ahead_per_consumer, limits.look_ahead_per_subscription) {
+            (0, 0) => {
+                let unacked = limits.unacked_per_consumer.saturating_mul(consumers as u64);
+                usize::try_from(unacked.min(limits.unacked_per_subscription)).unwrap_or(usize::MAX)
+            }
+            (0, together) => together,
+            (each, 0) => each.saturating_mul(consumers),
+            (each, together) => together.min(each.saturating_mul(consumers)),
+        }
+    }
+
+    /// How many entries are passed over because their consumer cannot take them.
+    fn passed_over(&self) -> usize {
+        // Keys that no consumer declares would hold up all others for ever.
+        self.replay.len() - self.replay.unclaimed().min(MAX_UNCLAIMED)
+    }
+
+    /// Entries that wait go before new ones, and those that have to wait longer are not read.
+    pub(super) fn wish_for_keys(&mut self, out: &mut Outboxes) -> Option<Wish> {
+        let topic = self.topic;
+        let able: Vec<&Consumer> = self.consumers.iter().filter(|consumer| is_able(consumer, topic, out)).collect();
+        let permits: i64 = able.iter().map(|consumer| consumer.permits).sum();
+        let most = self.limits.read_entries.min(usize::try_from(permits).unwrap_or(usize::MAX));
+        if able.is_empty() {
+            return None;
+        }
+        if !self.failed_replay.waits
+            && let Some(from) = able.iter().filter_map(|consumer| self.replay.first_for(consumer.key)).min()
+        {
+            // Up to the last one that somebody can take, of so many as one read may bring.
+            let is_near = |position: &Position| {
+                position.ledger == from.ledger && position.entry.0 - from.entry.0 < self.limits.read_entries as i64
+            };
+            let takes = |slot: Slot| {
+                let key = self.replay.offered_to(slot);
+                able.iter().any(|consumer| Some(consumer.key) == key)
+            };
+            let near = self.replay.from(from).take_while(|(position, _)| is_near(position));
+            let wanted = near.filter(|(_, slot)| slot.is_some_and(takes)).take(most);
+            let last = wanted.last().map_or(from, |(position, _)| position);
+            let entries = (last.entry.0 - from.entry.0) as usize + 1;
+            return Some(Wish { kind: ReadKind::Replay, from, entries });
+        }
+        if self.failed_next.waits || self.delayed.is_full() {
+            return None;
+        }
+        let room = self.look_ahead().saturating_sub(self.passed_over());
+        (room > 0).then_some(Wish { kind: ReadKind::Next, from: self.read_position, entries: most.min(room) })
+    }
+
+    /// Sends the entry to the consumer that has its key, or passes it over. False: it stays where it was, and so does what
+    /// follows.
+    pub(super) fn deliver_by_key(
+        &mut self,
+        kind: ReadKind,
+        entry: Deliverable,
+        now_ms: u64,
+        out: &mut Outboxes,
+    ) -> bool {
+        let Some(Mode::KeyShared(keyed)) = &mut self.mode else { return false };
+        if self.blocked {
+            return false;
+        }
+        let slot = keyed.selector.slot(entry.key_hash);
+        let in_order = match kind {
+            ReadKind::Next => !self.replay.holds(slot),
+            ReadKind::Replay => self.replay.is_first_of(slot, entry.position),
+        };
+        let receiver = keyed.receiver(slot);
+        if receiver == Receiver::Draining && kind == ReadKind::Next {
+            keyed.turn_away(slot);
+        }
+        let place = receiver.consumer().filter(|_| in_order).and_then(|key| self.places.get(&key).copied());
+        if let Some(place) = place
+            && self.can_take(place, &entry, out)
+        {
+            if let Some(Mode::KeyShared(keyed)) = &mut self.mode {
+                keyed.hold(slot, self.consumers[place].key);
+            }
+            self.skip(kind, entry.position);
+            self.send(place, entry, Some(slot), now_ms, out);
+            return true;
+        }
+        match kind {
+            // It waits where it is, and others of the same read may go.
+            ReadKind::Replay => true,
+            ReadKind::Next if self.passed_over() >= self.look_ahead() => false,
+            // Passed over, so that the others get theirs; without others that would help nobody.
+            ReadKind::Next => {
+                let topic = self.topic;
+                let helps = self.consumers.iter().any(|consumer| is_able(consumer, topic, out));
+                if helps {
+                    self.skip(kind, entry.position);
+                    self.replay.insert(entry.position, Some(slot));
+                    self.offer(Some(slot));
+                }
+                helps
+            }
+        }
+    }
+
+    /// Whether the consumer can take this entry now. If only its connection has no room, this is remembered.
+    fn can_take(&mut self, place: usize, entry: &Deliverable, out: &mut Outboxes) -> bool {
+        let weight = Outgoing::message_weight(entry.payload.len());
+        let consumer = &mut self.consumers[place];
+        if consumer.permits <= 0 || consumer.blocked {
+            return false;
+        }
+        let admitted = out.admits(consumer.slot, weight, self.topic);
+        consumer.refused = if admitted { 0 } else { weight };
+        admitted
+    }
+}
+
+/// It would take an entry like the last one that its connection had no room for.
+fn is_able(consumer: &Consumer, topic: u64, out: &mut Outboxes) -> bool {
+    consumer.permits > 0 && !consumer.blocked && out.admits(consumer.slot, consumer.refused, topic)
+}

@@ -1,0 +1,166 @@
+//! Who of a failover subscription gets the messages.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use pulsar_proto::hash::murmur3;
+
+use super::{Consumer, Mode, Subscription};
+use crate::outbound::{Outboxes, Outgoing};
+
+/// How many points each consumer has on the ring, as in the original.
+const POINTS: u32 = 100;
+
+/// What decides, besides the consumers.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Spread<'a> {
+    /// The topic's full name.
+    pub topic: &'a str,
+    /// Index parsed from the name; `None` for a topic that is no partition.
+    pub partition: Option<u32>,
+    /// Partitions are spread by hash, too.
+    pub by_hash: bool,
+}
+
+/// The order in which consumers stand: by priority, then by name (as Java compares strings).
+pub(super) fn order((a_priority, a_name): (i32, &str), (b_priority, b_name): (i32, &str)) -> Ordering {
+    a_priority.cmp(&b_priority).then_with(|| a_name.encode_utf16().cmp(b_name.encode_utf16()))
+}
+
+/// The index of the consumer that is active, of those with the best priority in [`order`]. There must be one.
+///
+/// Partitions take turns, so that the partitions of a topic are spread evenly. A topic that is no partition takes the
+/// consumer whose point on a ring of hashes follows that of its name, so that topics are spread evenly.
+pub(super) fn choose<'a>(names: impl ExactSizeIterator<Item = &'a str>, spread: Spread<'_>) -> usize {
+    match spread.partition {
+        Some(partition) if !spread.by_hash => partition as usize % names.len(),
+        Some(_) | None => {
+            let mut ring = BTreeMap::new();
+            for (index, name) in names.enumerate() {
+                for point in 0..POINTS {
+                    // Who comes later takes the point from who was there.
+                    ring.insert(murmur3(format!("{name}{point}").as_bytes()), index);
+                }
+            }
+            let after = ring.range(murmur3(spread.topic.as_bytes())..).next();
+            after.or_else(|| ring.first_key_value()).map_or(0, |(_, index)| *index)
+        }
+    }
+}
+
+/// Invariant: while `due_ms` is set nothing is sent, and nobody but a consumer that joined was told anything.
+#[derive(Debug, Default)]
+pub(super) struct Failover {
+    /// Key of the active consumer.
+    pub active: Option<u64>,
+    /// When the active consumer begins: whoever was active before has time to acknowledge what it has.
+    pub due_ms: Option<u64>,
+}
+
+impl Subscription {
+    /// When [`Self::time_came`] wants to be called, by the monotonic clock.
+    pub(crate) fn due_ms(&self) -> Option<u64> {
+        match &self.mode {
+            Some(Mode::Failover(failover)) => failover.due_ms,
+            None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::KeyShared(_)) => None,
+        }
+    }
+
+    /// Does what was put off until now. True: there may be something to send.
+    pub(crate) fn time_came(&mut self, now_ms: u64, out: &mut Outboxes) -> bool {
+        let due = self.due_ms().is_some_and(|due_ms| due_ms <= now_ms);
+        if due {
+            self.activate(out);
+        }
+        due
+    }
+
+    /// Chooses anew who is active. True: somebody else than before.
+    pub(super) fn choose_active(&mut self, topic: &str, now_ms: u64, out: &mut Outboxes) -> bool {
+        let Some(Mode::Failover(failover)) = &mut self.mode else { return false };
+        let Some(best) = self.consumers.first().map(|consumer| consumer.priority) else {
+            *failover = Failover::default();
+            return false;
+        };
+        let count = self.consumers.partition_point(|consumer| consumer.priority == best);
+        let names = self.consumers[..count].iter().map(|consumer| &*consumer.name);
+        let partition = u32::try_from(self.partition).ok();
+        let spread = Spread { topic, partition, by_hash: self.limits.failover_by_hash };
+        let chosen = self.consumers[choose(names, spread)].key;
+        if failover.active.replace(chosen) == Some(chosen) {
+            return false;
+        }
+        // What a read brings that was begun for the one before is not for this one, who begins with what is before it.
+        self.reading = None;
+        match self.limits.failover_delay_ms {
+            0 => self.activate(out),
+            // A change during the wait does not prolong it.
+            delay_ms => _ = failover.due_ms.get_or_insert(now_ms.saturating_add(delay_ms)),
+        }
+        true
+    }
+
+    /// A consumer that changed nothing learns how things stand; the others know.
+    pub(super) fn tell_newcomer(&self, key: u64, out: &mut Outboxes) {
+        if let Some(Mode::Failover(failover)) = &self.mode {
+            self.consumer(key).into_iter().for_each(|consumer| tell_active(consumer, failover.active, out));
+        }
+    }
+
+    /// The active consumer begins where everything before is acknowledged.
+    fn activate(&mut self, out: &mut Outboxes) {
+        let Some(Mode::Failover(failover)) = &mut self.mode else { return };
+        failover.due_ms = None;
+        let active = failover.active;
+        self.rewind();
+        self.consumers.iter().for_each(|consumer| tell_active(consumer, active, out));
+    }
+}
+
+fn tell_active(consumer: &Consumer, active: Option<u64>, out: &mut Outboxes) {
+    let is_active = active == Some(consumer.key);
+    out.push(consumer.slot, Outgoing::ActiveConsumerChange { consumer_id: consumer.consumer_id, is_active });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(topic: &str, partition: Option<u32>, by_hash: bool, names: &str, expected: &str) {
+        let names: Vec<&str> = names.split(' ').collect();
+        let index = choose(names.iter().copied(), Spread { topic, partition, by_hash });
+        assert_eq!(names[index], expected, "{topic} {partition:?} {by_hash}");
+    }
+
+    /// Computed with `AbstractDispatcherSingleActiveConsumer` of Pulsar 4.0.1.
+    #[test]
+    fn the_active_consumer_is_that_of_the_original() {
+        let five = "c1 c2 c3 c4 c5";
+        for (topic, abc, ab, of_five, of_two) in [
+            ("persistent://public/default/t", "b", "b", "c1", "consumer-1"),
+            ("persistent://public/default/orders", "c", "a", "c3", "consumer-2"),
+            ("persistent://tenant/ns/x", "c", "a", "c1", "consumer-1"),
+            ("persistent://public/default/my-topic", "c", "a", "c5", "consumer-1"),
+        ] {
+            check(topic, None, false, "a b c", abc);
+            check(topic, None, false, "a b", ab);
+            check(topic, None, false, five, of_five);
+            check(topic, None, false, "consumer-1 consumer-2", of_two);
+        }
+        for (partition, in_turn, by_hash) in [(0, "a", "a"), (1, "b", "a"), (2, "c", "a"), (3, "a", "c"), (4, "b", "c")]
+        {
+            let topic = format!("persistent://public/default/t-partition-{partition}");
+            check(&topic, Some(partition), false, "a b c", in_turn);
+            check(&topic, Some(partition), true, "a b c", by_hash);
+        }
+    }
+
+    #[test]
+    fn priority_comes_before_name_and_names_compare_as_in_java() {
+        assert_eq!(order((0, "z"), (1, "a")), Ordering::Less);
+        assert_eq!(order((1, "a"), (1, "b")), Ordering::Less);
+        assert_eq!(order((1, "a"), (1, "a")), Ordering::Equal);
+        // By UTF-16 units: a surrogate pair stands before U+E000, which it follows by code point.
+        assert_eq!(order((0, "\u{10000}"), (0, "\u{e000}")), Ordering::Less);
+    }
+}

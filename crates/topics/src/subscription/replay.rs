@@ -1,0 +1,210 @@
+//! Entries that have to be sent again, or for the first time after they were passed over.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use managed_ledger::Position;
+use rustc_hash::FxHashMap;
+
+use super::keyed::Receiver;
+use super::selector::Slot;
+
+/// In the order of positions. Where keys matter, entries of a slot stand in a queue of their own, which is offered to the
+/// consumer that may have its first entry; so nobody looks through entries that have to wait.
+///
+/// Invariants: every position with a slot is in that slot's queue; no queue is empty; the first position of a queue that is
+/// offered is in `offers` of its consumer, and nothing else is there; `unclaimed` counts the positions of slots that nobody wants.
+#[derive(Default)]
+pub(super) struct Replay {
+    positions: BTreeMap<Position, Option<Slot>>,
+    queues: FxHashMap<Slot, Queue>,
+    offers: FxHashMap<u64, BTreeSet<Position>>,
+    unclaimed: usize,
+}
+
+struct Queue {
+    positions: BTreeSet<Position>,
+    /// Who may have the first one.
+    receiver: Receiver,
+}
+
+impl Queue {
+    fn is_unclaimed(&self) -> bool {
+        self.receiver == Receiver::Nobody
+    }
+}
+
+impl Replay {
+    pub(super) fn len(&self) -> usize {
+        self.positions.len()
+    }
+
+    /// Of those, how many wait until a consumer comes that wants their keys.
+    pub(super) fn unclaimed(&self) -> usize {
+        self.unclaimed
+    }
+
+    pub(super) fn first(&self) -> Option<Position> {
+        self.positions.first_key_value().map(|(position, _)| *position)
+    }
+
+    pub(super) fn contains(&self, position: Position) -> bool {
+        self.positions.contains_key(&position)
+    }
+
+    /// All from `position` on, with their slots.
+    pub(super) fn from(&self, position: Position) -> impl Iterator<Item = (Position, Option<Slot>)> + '_ {
+        self.positions.range(position..).map(|(position, slot)| (*position, *slot))
+    }
+
+    /// Whether entries of the slot wait.
+    pub(super) fn holds(&self, slot: Slot) -> bool {
+        self.queues.contains_key(&slot)
+    }
+
+    pub(super) fn slots(&self) -> Vec<Slot> {
+        self.queues.keys().copied().collect()
+    }
+
+    /// Whether nothing of its slot has to be sent before it.
+    pub(super) fn is_first_of(&self, slot: Slot, position: Position) -> bool {
+        self.queues.get(&slot).is_some_and(|queue| queue.positions.first() == Some(&position))
+    }
+
+    pub(super) fn offered_to(&self, slot: Slot) -> Option<u64> {
+        self.queues.get(&slot).and_then(|queue| queue.receiver.consumer())
+    }
+
+    /// The first that the consumer may have.
+    pub(super) fn first_for(&self, consumer: u64) -> Option<Position> {
+        self.offers.get(&consumer).and_then(|offers| offers.first().copied())
+    }
+
+    pub(super) fn insert(&mut self, position: Position, slot: Option<Slot>) {
+        self.positions.insert(position, slot);
+        let Some(slot) = slot else { return };
+        let queue =
+            self.queues.entry(slot).or_insert(Queue { positions: BTreeSet::new(), receiver: Receiver::Draining });
+        let before = queue.positions.first().copied();
+        let is_new = queue.positions.insert(position);
+        self.unclaimed += usize::from(is_new && queue.is_unclaimed());
+        if before != Some(position) && queue.positions.first() == Some(&position) {
+            move_offer(&mut self.offers, queue.receiver, before, Some(position));
+        }
+    }
+
+    /// False: it was not there.
+    pub(super) fn remove(&mut self, position: Position) -> bool {
+        let Some(slot) = self.positions.remove(&position) else { return false };
+        if let Some(slot) = slot
+            && let Some(queue) = self.queues.get_mut(&slot)
+        {
+            let was_first = queue.positions.first() == Some(&position);
+            queue.positions.remove(&position);
+            self.unclaimed -= usize::from(queue.is_unclaimed());
+            let next = queue.positions.first().copied();
+            if was_first {
+                move_offer(&mut self.offers, queue.receiver, Some(position), next);
+            }
+            if next.is_none() {
+                self.queues.remove(&slot);
+            }
+        }
+        true
+    }
+
+    /// From now on this consumer may have what waits of the slot, and nobody else.
+    pub(super) fn offer(&mut self, slot: Slot, to: Receiver) {
+        let Some(queue) = self.queues.get_mut(&slot).filter(|queue| queue.receiver != to) else { return };
+        let first = queue.positions.first().copied();
+        move_offer(&mut self.offers, queue.receiver, first, None);
+        move_offer(&mut self.offers, to, None, first);
+        self.unclaimed -= if queue.is_unclaimed() { queue.positions.len() } else { 0 };
+        queue.receiver = to;
+        self.unclaimed += if queue.is_unclaimed() { queue.positions.len() } else { 0 };
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
+
+fn move_offer(
+    offers: &mut FxHashMap<u64, BTreeSet<Position>>,
+    receiver: Receiver,
+    from: Option<Position>,
+    to: Option<Position>,
+) {
+    let Some(consumer) = receiver.consumer() else { return };
+    let offered = offers.entry(consumer).or_default();
+    from.into_iter().for_each(|position| _ = offered.remove(&position));
+    offered.extend(to);
+    if offered.is_empty() {
+        offers.remove(&consumer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        Insert(i64),
+        Remove(i64),
+        Offer(u16, Receiver),
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        prop_oneof![
+            (0i64..40).prop_map(Step::Insert),
+            (0i64..40).prop_map(Step::Remove),
+            (1u16..5, receiver()).prop_map(|(slot, to)| Step::Offer(slot, to)),
+        ]
+    }
+
+    fn receiver() -> impl Strategy<Value = Receiver> {
+        prop_oneof![
+            3 => (1u64..4).prop_map(Receiver::Consumer),
+            1 => Just(Receiver::Draining),
+            1 => Just(Receiver::Nobody),
+        ]
+    }
+
+    proptest! {
+        /// Beside a model without any index. The slot of an entry is its number modulo 4, plus 1.
+        #[test]
+        fn offers_are_the_first_entries_of_slots(steps in prop::collection::vec(step(), 0..200)) {
+            let mut replay = Replay::default();
+            let mut entries: BTreeSet<i64> = BTreeSet::new();
+            // Lasts only while something of the slot waits.
+            let mut offered: BTreeMap<i64, Receiver> = BTreeMap::new();
+            for step in steps {
+                match step {
+                    Step::Insert(entry) => {
+                        replay.insert(Position::new(1, entry), Some(Slot::at_least_one(entry as u16 % 4 + 1)));
+                        entries.insert(entry);
+                    }
+                    Step::Remove(entry) => {
+                        prop_assert_eq!(replay.remove(Position::new(1, entry)), entries.remove(&entry));
+                    }
+                    Step::Offer(slot, to) => {
+                        replay.offer(Slot::at_least_one(slot), to);
+                        offered.insert(i64::from(slot) - 1, to);
+                    }
+                }
+                offered.retain(|group, _| entries.iter().any(|entry| entry % 4 == *group));
+                prop_assert_eq!(replay.len(), entries.len());
+                let is_unclaimed = |entry: &&i64| offered.get(&(**entry % 4)) == Some(&Receiver::Nobody);
+                prop_assert_eq!(replay.unclaimed(), entries.iter().filter(is_unclaimed).count());
+                for consumer in 1..4 {
+                    let groups = offered.iter().filter(|(_, to)| to.consumer() == Some(consumer)).map(|(group, _)| *group);
+                    let firsts = groups.filter_map(|group| entries.iter().find(|entry| *entry % 4 == group));
+                    let expected = firsts.min().map(|entry| Position::new(1, *entry));
+                    prop_assert_eq!(replay.first_for(consumer), expected);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Which consumer of a key_shared subscription gets which keys.
+
+use std::num::NonZero;
+use std::sync::Arc;
+
+use super::ring::Ring;
+use super::splits::{Exhausted, Splits};
+use super::sticky::{Refusal, Sticky};
+use crate::consuming::{HashRange, KeySharedMode};
+
+/// A part of all keys, by their hash: 1 to 65535. Keys of one slot always have the same consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct Slot(NonZero<u16>);
+
+impl Slot {
+    pub(super) fn at_least_one(number: u16) -> Self {
+        Slot(NonZero::new(number).unwrap_or(NonZero::<u16>::MIN))
+    }
+
+    pub(super) fn number(self) -> u16 {
+        self.0.get()
+    }
+}
+
+/// Behind the last slot of ranges.
+const RANGE_END: u32 = 65_536;
+
+/// The slot of a key with this hash, where consumers have ranges. (0 is none.)
+pub(super) fn range_slot(hash: u32) -> Slot {
+    Slot::at_least_one((hash % RANGE_END) as u16)
+}
+
+/// The slots `first..=last` belong to `consumer`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Owned {
+    pub first: u32,
+    pub last: u32,
+    pub consumer: u64,
+}
+
+/// What one of them has of these, which are in order: neighbours are joined.
+pub(super) fn ranges_of(owned: &[Owned], consumer: u64) -> Vec<(u32, u32)> {
+    let mut ranges: Vec<(u32, u32)> = Vec::new();
+    for one in owned.iter().filter(|one| one.consumer == consumer) {
+        match ranges.last_mut() {
+            Some((_, last)) if *last + 1 >= one.first => *last = (*last).max(one.last),
+            Some(_) | None => ranges.push((one.first, one.last)),
+        }
+    }
+    ranges
+}
+
+/// Consumers are named by their key in the shard.
+pub(super) enum Selector {
+    Ring(Ring),
+    Splits(Splits),
+    Sticky(Sticky),
+}
+
+/// Why a consumer cannot be given keys.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum AssignError {
+    Exhausted(Exhausted),
+    Refused(Refusal),
+}
+
+impl Selector {
+    /// `ring_points`: of each consumer; `None`: ranges are halved instead.
+    pub(super) fn new(mode: KeySharedMode, ring_points: Option<u32>) -> Self {
+        match (mode, ring_points) {
+            (KeySharedMode::AutoSplit, Some(points)) => Selector::Ring(Ring::new(points)),
+            (KeySharedMode::AutoSplit, None) => Selector::Splits(Splits::new(RANGE_END)),
+            (KeySharedMode::Sticky, _) => Selector::Sticky(Sticky::default()),
+        }
+    }
+
+    /// The slot of a key, by its Murmur3 hash.
+    pub(super) fn slot(&self, hash: u32) -> Slot {
+        match self {
+            Selector::Ring(_) => Ring::slot(hash),
+            Selector::Splits(_) | Selector::Sticky(_) => range_slot(hash),
+        }
+    }
+
+    pub(super) fn check_add(&self, ranges: &[HashRange]) -> Result<(), AssignError> {
+        match self {
+            Selector::Ring(_) => Ok(()),
+            Selector::Splits(splits) => splits.check_add().map_err(AssignError::Exhausted),
+            Selector::Sticky(sticky) => sticky.check_add(ranges).map_err(AssignError::Refused),
+        }
+    }
+
+    pub(super) fn add(&mut self, consumer: u64, name: &Arc<str>, ranges: &[HashRange]) {
+        match self {
+            Selector::Ring(ring) => ring.add(consumer, name),
+            Selector::Splits(splits) => splits.add(consumer),
+            Selector::Sticky(sticky) => sticky.add(consumer, ranges),
+        }
+    }
+
+    pub(super) fn remove(&mut self, consumer: u64) {
+        match self {
+            Selector::Ring(ring) => ring.remove(consumer),
+            Selector::Splits(splits) => splits.remove(consumer),
+            Selector::Sticky(sticky) => sticky.remove(consumer),
+        }
+    }
+
+    pub(super) fn select(&self, slot: Slot) -> Option<u64> {
+        match self {
+            Selector::Ring(ring) => ring.select(slot),
+            Selector::Splits(splits) => splits.select(slot),
+            Selector::Sticky(sticky) => sticky.select(slot),
+        }
+    }
+
+    /// Which slots belong to whom, in order.
+    pub(super) fn owned(&self) -> Vec<Owned> {
+        match self {
+            Selector::Ring(ring) => ring.owned(),
+            Selector::Splits(splits) => splits.owned(),
+            Selector::Sticky(sticky) => sticky.owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pulsar_proto::hash::murmur3;
+
+    use super::*;
+
+    /// Of Pulsar 4.0.1, for ranges; those of the ring are beside it.
+    #[test]
+    fn keys_have_the_slots_of_the_original() {
+        for (key, slot) in [("", 1), ("a", 27_058), ("key", 27_204), ("NONE_KEY", 48_803), ("äö", 328), ("p-0", 38_793)]
+        {
+            assert_eq!(range_slot(murmur3(key.as_bytes())).number(), slot, "{key}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! What is read next, and who gets it.
+
+use managed_ledger::Position;
+
+use super::consumer::Pending;
+use super::selector::Slot;
+use super::sticky::Sticky;
+use super::{Chunk, Consumer, Deliverable, Mode, ReadKind, Subscription, Wish};
+use crate::outbound::{Outboxes, Outgoing, OutgoingMessage};
+
+impl Subscription {
+    /// What to read next; nothing while a read is under way, nobody has permits, or nobody can take more.
+    pub(crate) fn wish(&mut self, out: &mut Outboxes) -> Option<Wish> {
+        if self.reading.is_some() || self.blocked || self.due_ms().is_some() {
+            return None;
+        }
+        if let Some(Mode::KeyShared(_)) = self.mode {
+            return self.wish_for_keys(out);
+        }
+        let (topic, weight) = (self.topic, self.refused);
+        let willing = |consumer: &&Consumer| consumer.permits > 0 && !consumer.blocked;
+        let takers = match self.active_place() {
+            Some(place) => &self.consumers[place..=place],
+            None => &self.consumers[..],
+        };
+        let mut permits = 0;
+        for consumer in takers.iter().filter(willing) {
+            // Without this look it would be read again and again for nobody.
+            if out.admits(consumer.slot, weight, topic) {
+                permits += consumer.permits;
+            }
+        }
+        if permits <= 0 {
+            return None;
+        }
+        let entries = self.limits.read_entries.min(usize::try_from(permits).unwrap_or(usize::MAX));
+        let Some(first) = self.replay.first().filter(|_| !self.failed_replay.waits) else {
+            let next = Wish { kind: ReadKind::Next, from: self.read_position, entries };
+            return (!self.failed_next.waits && !self.delayed.is_full()).then_some(next);
+        };
+        // Neighbours are read together; a hole ends the read.
+        let mut expected = first;
+        let run = self.replay.from(first).take(entries).take_while(|(position, _)| {
+            let fits = *position == expected;
+            expected = position.next_entry();
+            fits
+        });
+        Some(Wish { kind: ReadKind::Replay, from: first, entries: run.count() })
+    }
+
+    /// Says whether an entry that was read is still wanted.
+    pub(crate) fn wants(&self, kind: ReadKind, position: Position) -> bool {
+        match kind {
+            ReadKind::Next => true,
+            ReadKind::Replay => self.replay.contains(position),
+        }
+    }
+
+    /// A replay read brought nothing for these positions: they are acknowledged or gone.
+    pub(crate) fn forget_replay(&mut self, from: Position, below: Position) {
+        let waiting = self.replay.from(from).map(|(position, _)| position);
+        let gone: Vec<Position> = waiting.take_while(|position| *position < below).collect();
+        for position in gone {
+            self.replay.remove(position);
+            self.redeliveries.remove(&position);
+        }
+    }
+
+    /// The entry needs no delivery: reading goes on behind it.
+    pub(crate) fn skip(&mut self, kind: ReadKind, position: Position) {
+        match kind {
+            ReadKind::Next => self.read_position = position.next_entry(),
+            ReadKind::Replay => _ = self.replay.remove(position),
+        }
+    }
+
+    /// Nothing from `from` on and before `behind` will ever be read.
+    pub(crate) fn pass_over(&mut self, kind: ReadKind, from: Position, behind: Position) {
+        match kind {
+            ReadKind::Next => self.read_position = behind,
+            ReadKind::Replay => self.forget_replay(from, behind),
+        }
+    }
+
+    /// The batch of a new read starts with the next consumer.
+    pub(crate) fn begin_batch(&mut self) {
+        self.turn += 1;
+        self.turn_entries = 0;
+    }
+
+    /// Sends the entry to the consumer whose turn it is. False: nobody can take it, it stays where it was.
+    pub(crate) fn deliver(&mut self, kind: ReadKind, entry: Deliverable, now_ms: u64, out: &mut Outboxes) -> bool {
+        if self.delay(kind, &entry, now_ms) {
+            return true;
+        }
+        match &self.mode {
+            Some(Mode::KeyShared(_)) => return self.deliver_by_key(kind, entry, now_ms, out),
+            Some(Mode::Exclusive(Some(wanted))) if wanted.select(Sticky::slot(entry.key_hash)).is_none() => {
+                self.skip(kind, entry.position);
+                return true;
+            }
+            None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::Failover(_)) => {}
+        }
+        let weight = Outgoing::message_weight(entry.payload.len());
+        let Some(place) = self.choose(weight, entry.chunk, out) else {
+            self.refused = weight;
+            return false;
+        };
+        self.refused = 0;
+        if let (Some(chunk), Some(Mode::Shared)) = (entry.chunk, &self.mode) {
+            self.chunks.sent(chunk, self.consumers[place].key);
+        }
+        self.skip(kind, entry.position);
+        self.send(place, entry, None, now_ms, out);
+        true
+    }
+
+    /// `key_slot`: of the entry, where keys have their consumers.
+    pub(super) fn send(
+        &mut self,
+        place: usize,
+        entry: Deliverable,
+        key_slot: Option<Slot>,
+        now_ms: u64,
+        out: &mut Outboxes,
+    ) {
+        let is_shared = self.is_shared();
+        let redelivery_count = self.redeliveries.get(&entry.position).copied().unwrap_or(0);
+        let consumer = &mut self.consumers[place];
+        let bytes = entry.payload.len() as u64;
+        let messages = u64::from(entry.messages);
+        consumer.permits -= i64::from(entry.messages);
+        consumer.counters.messages_out += messages;
+        consumer.counters.bytes_out += bytes;
+        consumer.counters.entries_out += 1;
+        consumer.counters.last_consumed_ms = now_ms;
+        self.counters.messages_out += messages;
+        self.counters.bytes_out += bytes;
+        self.counters.last_consumed_ms = now_ms;
+        if redelivery_count > 0 {
+            consumer.counters.redelivered += messages;
+            self.counters.redelivered += messages;
+        }
+        if is_shared {
+            consumer.pending.insert(entry.position, Pending { messages: entry.messages, key_slot });
+            consumer.unacked += messages;
+            consumer.blocked = consumer.unacked >= self.limits.unacked_per_consumer;
+            self.unacked += messages;
+            self.blocked = self.unacked >= self.limits.unacked_per_subscription;
+        }
+        let message = OutgoingMessage {
+            consumer_id: consumer.consumer_id,
+            position: self.shown_as.unwrap_or(entry.position),
+            partition: self.partition,
+            redelivery_count,
+            ack_set: entry.ack_set,
+            consumer_epoch: consumer.epoch,
+            entry: entry.payload,
+        };
+        out.push(consumer.slot, Outgoing::Message(message));
+    }
+
+    /// Who gets a message of this weight: round robin among the first priority level that has somebody with permits and room.
+    /// The rest of a chunked message waits for the consumer that has the beginning, and what follows waits with it: a client
+    /// gives permits back for chunks at once.
+    fn choose(&mut self, weight: usize, chunk: Option<Chunk>, out: &mut Outboxes) -> Option<usize> {
+        if self.blocked {
+            return None;
+        }
+        let count = self.consumers.len();
+        let topic = self.topic;
+        let mut able =
+            |consumer: &Consumer| consumer.permits > 0 && !consumer.blocked && out.admits(consumer.slot, weight, topic);
+        let bound = chunk.and_then(|chunk| self.chunks.consumer(chunk)).and_then(|key| self.places.get(&key).copied());
+        if let Some(place) = self.active_place().or(bound) {
+            return able(&self.consumers[place]).then_some(place);
+        }
+        let first = self.consumers.iter().position(&mut able)?;
+        let level = self.consumers[first].priority;
+        let end = first + self.consumers[first..].partition_point(|consumer| consumer.priority == level);
+        let present = self.turn % count;
+        let in_level = (first..end).contains(&present);
+        if in_level && self.turn_entries < self.limits.round_robin_entries && able(&self.consumers[present]) {
+            self.turn = present;
+            self.turn_entries += 1;
+            return Some(present);
+        }
+        let start = if in_level { present + 1 } else { first };
+        let chosen = (start..end).chain(first..start.min(end)).find(|place| able(&self.consumers[*place]))?;
+        self.turn = chosen;
+        self.turn_entries = 1;
+        Some(chosen)
+    }
+}

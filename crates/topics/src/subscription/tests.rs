@@ -1,0 +1,362 @@
+mod by_key;
+mod takeover;
+
+use std::fmt::Write as _;
+
+use managed_ledger::CursorId;
+
+use super::*;
+use crate::consuming::{HashRange, KeySharedMode};
+use crate::outbound::{OutboundBudget, Outbox, Outgoing};
+
+/// Plays a subscription of entries that hold one message each.
+///
+/// `+1`: consumer 1 joins (`+1p2` with priority 2); `-1`: it leaves; `f1*3`: it allows three messages; `e`: the next entry
+/// is there (`ek`: with the key `k`; `cx1/3`: chunk 1 of 3 of message x); `a1:4`: it acknowledges entry 4; `r1`: it wants everything again, `r1:4` entry 4; `d`: dispatch until nobody
+/// can take more; `w`: the next read is asked for and has to wait until the next `d`; `t5`: it is now 5 ms.
+/// Seen: `1=4` entry 4 went to consumer 1, `1=4+2` for the third time; `1!` it was told that it is active, `1?` that it is not.
+struct Play {
+    subscription: Subscription,
+    out: Outboxes,
+    outboxes: Vec<Arc<Outbox>>,
+    /// Their keys' hashes.
+    entries: Vec<u32>,
+    chunks: BTreeMap<i64, Chunk>,
+    sub_type: SubscriptionType,
+    keys: KeySharedPolicy,
+    /// The read that waits, and what it will bring.
+    waiting: Option<(Wish, std::ops::Range<i64>)>,
+    acked: Vec<i64>,
+    now_ms: u64,
+}
+
+/// Chooses "b" of "a" and "b" (see the table in `failover.rs`), and "b" of "a", "b", "c".
+const TOPIC: &str = "persistent://public/default/t";
+
+fn limits() -> DispatchLimits {
+    DispatchLimits {
+        read_entries: 100,
+        round_robin_entries: 2,
+        unacked_per_consumer: 1000,
+        unacked_per_subscription: 1000,
+        max_consumers: 3,
+        failover_delay_ms: 0,
+        failover_by_hash: false,
+        ring_points: None,
+        look_ahead_per_consumer: 2000,
+        look_ahead_per_subscription: 20_000,
+        delays: None,
+    }
+}
+
+impl Play {
+    fn new(sub_type: SubscriptionType, limits: DispatchLimits) -> Self {
+        let budget = Arc::new(OutboundBudget::new(1 << 20, Arc::from([])));
+        let outboxes = (0..4).map(|id| Arc::new(Outbox::new(id, budget.clone()))).collect();
+        let subscription = Subscription::new(1, -1, "s".into(), CursorId(0), 0, true, limits);
+        Self {
+            subscription,
+            out: Outboxes::new(0, budget),
+            outboxes,
+            entries: Vec::new(),
+            chunks: BTreeMap::new(),
+            sub_type,
+            keys: KeySharedPolicy::default(),
+            waiting: None,
+            acked: Vec::new(),
+            now_ms: 0,
+        }
+    }
+
+    fn word(&mut self, word: &str) {
+        let (kind, rest) = word.split_at(1);
+        let number = |text: &str| text.parse::<i64>().unwrap();
+        match kind {
+            "+" => {
+                let (id, priority) = rest.split_once('p').unwrap_or((rest, "0"));
+                let key = number(id) as u64;
+                let slot = self.out.register(&self.outboxes[key as usize]);
+                let name = ["", "a", "b", "c"][key as usize];
+                let consumer = Consumer::new(key, key, slot, name.into(), number(priority) as i32);
+                let first = (key as i32 - 1) * 20_000;
+                let ranges = match self.keys.mode {
+                    KeySharedMode::AutoSplit => Vec::new(),
+                    KeySharedMode::Sticky => vec![HashRange { first, last: first + 19_999 }],
+                };
+                let key_shared = &KeySharedPolicy { ranges, ..self.keys.clone() };
+                self.subscription.check_join(self.sub_type, key_shared).unwrap();
+                let join = Join { sub_type: self.sub_type, key_shared, topic: TOPIC, now_ms: self.now_ms };
+                self.subscription.join(join, consumer, &mut self.out);
+            }
+            "-" => drop(self.subscription.leave(number(rest) as u64, TOPIC, self.now_ms, &mut self.out)),
+            "t" => {
+                self.now_ms = number(rest) as u64;
+                self.subscription.time_came(self.now_ms, &mut self.out);
+            }
+            "f" => {
+                let (id, permits) = rest.split_once('*').unwrap();
+                self.subscription.flow(number(id) as u64, number(permits) as u32, 0);
+            }
+            "e" => self.entries.push(match rest {
+                "" => 0,
+                "k" => 100,
+                "l" => 20_000,
+                "m" => 40_000,
+                "n" => 59_000,
+                other => panic!("no such key: {other}"),
+            }),
+            "c" => {
+                let (uuid, place) = rest.split_at(1);
+                let (index, count) = place.split_once('/').unwrap();
+                let chunk = Chunk::new(uuid, number(index) as i32, number(count) as i32);
+                self.chunks.insert(self.entries.len() as i64, chunk);
+                self.entries.push(0);
+            }
+            "a" => {
+                let (id, entry) = rest.split_once(':').unwrap();
+                self.acked.push(number(entry));
+                self.subscription.acked(number(id) as u64, Position::new(1, number(entry)), 0, 0);
+            }
+            "r" => {
+                let (id, entry) = rest.split_once(':').map_or((rest, None), |(id, entry)| (id, Some(entry)));
+                let positions = entry.map(|entry| [Position::new(1, number(entry))]);
+                self.subscription.redeliver(number(id) as u64, positions.as_ref().map(|one| &one[..]), None);
+            }
+            "d" => self.dispatch(),
+            "w" => {
+                if self.waiting.is_none()
+                    && let Some(wish) = self.subscription.wish(&mut self.out)
+                    && let Some(entries) = self.read(wish)
+                {
+                    self.subscription.reading = Some((wish.from, wish.kind));
+                    self.waiting = Some((wish, entries));
+                }
+            }
+            other => panic!("no such word: {other}"),
+        }
+    }
+
+    /// What a read brings; `None`: there is nothing more.
+    fn read(&self, wish: Wish) -> Option<std::ops::Range<i64>> {
+        let end = self.entries.len() as i64;
+        let mut first = wish.from.entry.0.max(0);
+        // The managed ledger begins at what is not acknowledged.
+        while wish.kind == ReadKind::Next && self.acked.contains(&first) {
+            first += 1;
+        }
+        (first < end).then_some(first..end.min(first + wish.entries as i64))
+    }
+
+    /// False: somebody has to make room first.
+    fn deliver(&mut self, kind: ReadKind, entries: std::ops::Range<i64>) -> bool {
+        self.subscription.begin_batch();
+        for entry in entries {
+            let position = Position::new(1, entry);
+            if !self.subscription.wants(kind, position) {
+                continue;
+            }
+            if self.acked.contains(&entry) {
+                self.subscription.skip(kind, position);
+                continue;
+            }
+            let key_hash = self.entries[entry as usize];
+            let chunk = self.chunks.get(&entry).copied();
+            let (payload, ack_set, deliver_at_ms) = (Bytes::new(), None, None);
+            let entry = Deliverable { position, payload, messages: 1, ack_set, key_hash, chunk, deliver_at_ms };
+            if !self.subscription.deliver(kind, entry, 0, &mut self.out) {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn dispatch(&mut self) {
+        if let Some((wish, entries)) = self.waiting.take()
+            && self.subscription.reading == Some((wish.from, wish.kind))
+        {
+            self.subscription.reading = None;
+            self.deliver(wish.kind, entries);
+        }
+        while let Some(wish) = self.subscription.wish(&mut self.out) {
+            let Some(entries) = self.read(wish) else { return };
+            if !self.deliver(wish.kind, entries) {
+                return;
+            }
+        }
+    }
+
+    /// What each outbox got since the last time.
+    fn taken(&mut self) -> Vec<(u64, Outgoing)> {
+        self.out.flush();
+        let mut taken = Vec::new();
+        for (id, outbox) in (0..).zip(&self.outboxes) {
+            let mut items = Vec::new();
+            outbox.take(&mut items);
+            outbox.written(items.iter().map(Outgoing::weight).sum());
+            taken.extend(items.into_iter().map(|item| (id, item)));
+        }
+        taken
+    }
+
+    fn seen(mut self) -> String {
+        let mut seen = String::new();
+        for (id, item) in self.taken() {
+            match item {
+                Outgoing::Message(message) => {
+                    write!(seen, "{id}={}", message.position.entry).unwrap();
+                    match message.redelivery_count {
+                        0 => seen.push(' '),
+                        count => write!(seen, "+{count} ").unwrap(),
+                    }
+                }
+                Outgoing::ActiveConsumerChange { consumer_id, is_active } => {
+                    assert_eq!(consumer_id, id);
+                    write!(seen, "{id}{} ", if is_active { '!' } else { '?' }).unwrap();
+                }
+                other => panic!("{other:?} is not for consumers of a subscription"),
+            }
+        }
+        seen.trim_end().to_owned()
+    }
+}
+
+fn check_with(sub_type: SubscriptionType, limits: DispatchLimits, input: &str, expected: &str) {
+    let mut play = Play::new(sub_type, limits);
+    input.split_whitespace().for_each(|word| play.word(word));
+    assert_eq!(play.seen(), expected, "{input}");
+}
+
+fn shared(input: &str, expected: &str) {
+    check_with(SubscriptionType::Shared, limits(), input, expected);
+}
+
+fn failover(input: &str, expected: &str) {
+    check_with(SubscriptionType::Failover, limits(), input, expected);
+}
+
+fn exclusive(input: &str, expected: &str) {
+    check_with(SubscriptionType::Exclusive, limits(), input, expected);
+}
+
+#[test]
+fn nothing_is_sent_without_permits() {
+    exclusive("+1 e e d", "");
+    exclusive("+1 f1*1 e e d", "1=0");
+    exclusive("+1 f1*1 e e d f1*5 d", "1=0 1=1");
+    shared("+1 +2 f2*1 e e e d", "2=0");
+}
+
+#[test]
+fn consumers_take_turns() {
+    // One by one.
+    shared("+1 +2 f1*9 f2*9 e d e d e d e d", "1=1 1=3 2=0 2=2");
+    // Two at a time when there is a backlog, and the one with permits gets the rest.
+    shared("+1 +2 f1*9 f2*3 e e e e e e d", "1=2 1=3 1=5 2=0 2=1 2=4");
+    shared("+1 +2 f1*9 f2*1 e e e e d", "1=1 1=2 1=3 2=0");
+}
+
+#[test]
+fn a_chunked_message_goes_to_one_consumer() {
+    shared("+1 +2 f1*9 f2*9 cx0/3 d cy0/3 d cx1/3 d cy1/3 d cx2/3 d cy2/3 d", "1=1 1=3 1=5 2=0 2=2 2=4");
+    // After that the next one of that name begins anew.
+    shared("+1 +2 f1*9 f2*9 cx0/2 d cx1/2 d e d cx0/2 d cx1/2 d", "1=3 1=4 2=0 2=1 2=2");
+    // It waits for the consumer that has the beginning, unless that goes.
+    shared("+1 +2 f1*9 f2*1 cx0/2 d cx1/2 d", "2=0");
+    shared("+1 +2 f1*9 f2*1 cx0/2 d cx1/2 d f2*1 d", "2=0 2=1");
+    shared("+1 +2 f1*9 f2*1 cx0/2 d cx1/2 d -2 d", "1=0 1=1 2=0");
+    // The beginning was acknowledged before: the client knows what to do with the rest.
+    shared("+1 f1*9 cx1/3 cx2/3 d", "1=0 1=1");
+}
+
+#[test]
+fn lower_priorities_get_what_higher_ones_cannot_take() {
+    shared("+1p1 +2 f1*9 f2*2 e e e d", "1=2 2=0 2=1");
+    shared("+1p1 +2p1 +3 f1*9 f2*9 f3*1 e e e e e d", "1=1 1=2 2=3 2=4 3=0");
+}
+
+#[test]
+fn what_is_asked_for_again_comes_first_and_is_counted() {
+    shared("+1 f1*2 e e e d r1:0 f1*9 d", "1=0 1=1 1=0+1 1=2");
+    shared("+1 f1*3 e e e d r1 f1*9 d r1:1 d", "1=0 1=1 1=2 1=0+1 1=1+1 1=2+1 1=1+2");
+    shared("+1 f1*9 e e d a1:0 r1 d", "1=0 1=1 1=1+1");
+    shared("+1 f1*9 e e d r1:0 a1:0 d", "1=0 1=1");
+    exclusive("+1 f1*9 e e d a1:0 r1 d", "1=0 1=1 1=1");
+}
+
+#[test]
+fn who_leaves_leaves_its_messages_to_the_others() {
+    shared("+1 +2 f1*9 f2*2 e e e d -2 d", "1=2 1=0 1=1 2=0 2=1");
+    // Nobody asked for it, so it does not count; what was asked for before does.
+    shared("+1 +2 f2*1 e d r2 f2*1 d -2 f1*9 d", "1=0+1 2=0 2=0+1");
+    // The last one: whoever comes begins anew.
+    shared("+1 f1*9 e e d -1 +2 f2*9 d", "1=0 1=1 2=0 2=1");
+    exclusive("+1 f1*9 e e d a1:0 -1 +2 f2*9 d", "1=0 1=1 2=1");
+}
+
+#[test]
+fn too_much_unacknowledged_blocks_until_half_of_it_is() {
+    let few = DispatchLimits { unacked_per_consumer: 4, ..limits() };
+    let check = |input, expected| check_with(SubscriptionType::Shared, few, input, expected);
+    check("+1 f1*99 e e e e e e d", "1=0 1=1 1=2 1=3");
+    check("+1 f1*99 e e e e e e d a1:0 d", "1=0 1=1 1=2 1=3");
+    check("+1 f1*99 e e e e e e d a1:0 a1:1 d", "1=0 1=1 1=2 1=3 1=4 1=5");
+    // Asking again for everything makes room, too.
+    check("+1 f1*5 e e e e e e d r1 d", "1=0 1=1 1=2 1=3 1=0+1");
+    let few = DispatchLimits { unacked_per_subscription: 4, ..limits() };
+    let check = |input, expected| check_with(SubscriptionType::Shared, few, input, expected);
+    check("+1 +2 f1*99 f2*99 e e e e e e d", "1=2 1=3 2=0 2=1");
+    check("+1 +2 f1*99 f2*99 e e e e e e d a1:2 a2:0 d", "1=2 1=3 2=0 2=1 2=4 2=5");
+}
+
+#[test]
+fn a_second_type_or_a_second_exclusive_consumer_is_refused() {
+    let cases = [
+        (SubscriptionType::Exclusive, SubscriptionType::Exclusive, BrokerErrorKind::ConsumerBusy),
+        (SubscriptionType::Exclusive, SubscriptionType::Shared, BrokerErrorKind::ConsumerBusy),
+        (SubscriptionType::Shared, SubscriptionType::Exclusive, BrokerErrorKind::ConsumerBusy),
+        (SubscriptionType::Shared, SubscriptionType::Failover, BrokerErrorKind::ConsumerBusy),
+        (SubscriptionType::Failover, SubscriptionType::Exclusive, BrokerErrorKind::ConsumerBusy),
+        (SubscriptionType::Shared, SubscriptionType::KeyShared, BrokerErrorKind::ConsumerBusy),
+    ];
+    for (present, new, kind) in cases {
+        let mut play = Play::new(present, limits());
+        play.word("+1");
+        assert_eq!(play.subscription.check_join(new, &play.keys).unwrap_err().kind, kind, "{present:?} {new:?}");
+        // Nobody there: any type.
+        play.word("-1");
+        play.subscription.check_join(new, &play.keys).unwrap();
+    }
+}
+
+#[test]
+fn one_consumer_of_a_failover_subscription_is_active_and_the_next_begins_where_it_was() {
+    failover("+1 f1*9 e e d", "1! 1=0 1=1");
+    // The second one takes over as the topic's name wants it, and back.
+    failover("+1 f1*9 e e d a1:0 +2 f2*9 e d", "1! 1=0 1=1 1? 2! 2=1 2=2");
+    failover("+1 +2 f1*9 f2*9 e e d a2:0 -2 d", "1! 1? 1! 1=1 2! 2=0 2=1");
+    // Who is not chosen only learns that.
+    failover("+2 f2*9 e d +1 f1*9 e d", "1? 2! 2=0 2=1");
+    // Priority comes first.
+    failover("+2p1 +1 f1*9 f2*9 e d -1 d", "1! 1=0 2! 2? 2! 2=0");
+}
+
+#[test]
+fn a_new_active_consumer_waits_for_the_acknowledgements_of_the_last() {
+    let limits = DispatchLimits { failover_delay_ms: 1000, ..limits() };
+    let check = |input, expected| check_with(SubscriptionType::Failover, limits, input, expected);
+    check("+1 f1*9 e d t999 d", "");
+    check("+1 f1*9 e d t1000 d", "1! 1=0");
+    check("+1 f1*9 e e t1000 d +2 f2*9 e d t1500 a1:0 a1:1 d t2000 d", "1! 1=0 1=1 1? 2! 2=2");
+    // A change during the wait does not prolong it, and only its result is told.
+    check("+2 t1000 e f2*9 d +1 f1*9 -2 t1999 d t2000 d", "1? 1! 1=0 2! 2=0");
+    check("+1 t1000 +2 t1500 -2 f1*9 e t1999 d t2000 d", "1! 1! 1=0");
+    // Nor does it get what was being read for the last.
+    check("+2 t1000 +1 f1*9 f2*9 e d e w -2 d t2000 d", "1? 1! 1=0 1=1 2! 2=0");
+}
+
+#[test]
+fn only_the_active_consumer_may_ask_again() {
+    failover("+1 +2 f1*9 f2*9 e e d a2:0 r1 d", "1! 1? 2! 2=0 2=1");
+    failover("+1 +2 f1*9 f2*9 e e d a2:0 r2 d", "1! 1? 2! 2=0 2=1 2=1");
+    failover("+1 +2 f1*9 f2*9 e e d a2:0 r2:1 d", "1! 1? 2! 2=0 2=1 2=1");
+}

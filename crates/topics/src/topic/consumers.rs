@@ -1,0 +1,370 @@
+//! Consumers of a topic: joining, leaving, and what each of them asks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position, ReadError};
+
+use super::looks::{Find, read_error};
+use super::subscriptions::{Joining, Waiting, cursor_error, refused};
+use super::{ReadsCompacted, Topic, Turn, answer, is_reserved};
+use crate::consuming::{ConsumerHandle, ConsumerSnapshot, InitialPosition, NewConsumer, Redeliver, SubscriptionType};
+use crate::mailbox::{ConsumerCommand, Reply};
+use crate::outbound::{Comeback, Outgoing};
+use crate::subscription::{Consumer, Join};
+
+impl Topic {
+    pub(super) fn subscribe(&mut self, request: Box<NewConsumer>, reply: Reply<ConsumerHandle>, turn: &mut Turn<'_>) {
+        if let Err(error) = self.check_subscribe(&request) {
+            return drop(reply.send(Err(error)));
+        }
+        let name: Arc<str> = request.subscription.as_str().into();
+        if self.consuming.subscriptions.get(&name).is_some_and(|present| present.resetting) {
+            // Clients that wait too long ask again.
+            let returning = self.consuming.returning.entry(name).or_default();
+            returning.retain(|joining| !joining.is_given_up());
+            return returning.push(Joining::Consumer { request, reply });
+        }
+        if self.consuming.subscriptions.contains_key(&name) {
+            if let Some(rollback) = request.start_rollback {
+                return self.join_rolled_back(&name, request, rollback, reply, turn);
+            }
+            return drop(reply.send(self.join(&name, *request, turn)));
+        }
+        let new = NewCursor {
+            name: name.to_string(),
+            initial: self.start_of(&request),
+            durable: request.durable && self.ledger.managed().is_some(),
+            properties: Vec::new(),
+            cursor_properties: request.subscription_properties.clone().into_iter().collect(),
+        };
+        self.create_for(new, Joining::Consumer { request, reply }, turn);
+    }
+
+    fn check_subscribe(&self, request: &NewConsumer) -> Result<(), BrokerError> {
+        self.check_open_for_reading()?;
+        let name = request.subscription.as_str();
+        if self.policies.max_consumers.is_some_and(|max| self.consuming.consumers.len() >= max as usize) {
+            return refused(BrokerErrorKind::ConsumerBusy, "Topic reached max consumers limit");
+        }
+        if !self.policies.subscription_types.iter().any(|name| name == request.sub_type.name()) {
+            let message = format!("Topic[{{{}}}] doesn't support {} sub type!", self.name, request.sub_type.name());
+            return refused(BrokerErrorKind::NotAllowed, message);
+        }
+        let is_kept = self.ledger.managed().is_some();
+        if request.read_compacted && !is_kept {
+            return refused(BrokerErrorKind::NotAllowed, "readCompacted only valid on persistent topics");
+        }
+        let shared = matches!(request.sub_type, SubscriptionType::Shared | SubscriptionType::KeyShared);
+        if request.read_compacted && shared {
+            return refused(
+                BrokerErrorKind::NotAllowed,
+                "readCompacted only allowed on failover or exclusive subscriptions",
+            );
+        }
+        if name.trim().is_empty() {
+            return refused(BrokerErrorKind::ProducerBusy, "Empty subscription name");
+        }
+        if is_reserved(name) {
+            return refused(BrokerErrorKind::ProducerBusy, "Subscription with reserved subscription name attempted");
+        }
+        match self.consuming.subscriptions.get(name) {
+            Some(present) if present.deleting => {
+                refused(BrokerErrorKind::ServiceNotReady, format!("Subscription {name} is being deleted"))
+            }
+            Some(present) if present.durable && !request.durable => refused(
+                BrokerErrorKind::NotAllowed,
+                format!("NonDurable subscription with the same name already exists: {name} is durable"),
+            ),
+            Some(present) => present.check_join(request.sub_type, &request.key_shared),
+            None => {
+                let allowed = self.policies.auto_subscription_creation;
+                if request.durable && is_kept && !allowed && !self.consuming.creating.contains_key(name) {
+                    let message = format!("Subscription {name} does not exist");
+                    return refused(BrokerErrorKind::SubscriptionNotFound, message);
+                }
+                self.check_room_for_subscription()
+            }
+        }
+    }
+
+    /// Nobody uses it with a type of its own, and nothing is in it.
+    pub(super) fn is_idle(&self) -> bool {
+        let consumers = self.consuming.subscriptions.values().flat_map(|subscription| subscription.consumers());
+        self.publishing.producers.is_empty()
+            && self.ledger.stats().bytes == 0
+            && consumers.into_iter().all(|consumer| consumer.takes_any_schema)
+    }
+
+    /// A topic whose writes are interrupted can still be read.
+    fn check_open_for_reading(&self) -> Result<(), BrokerError> {
+        match self.state {
+            super::State::Interrupted(_) => Ok(()),
+            _ => self.check_open(),
+        }
+    }
+
+    fn join(
+        &mut self,
+        name: &Arc<str>,
+        request: NewConsumer,
+        turn: &mut Turn<'_>,
+    ) -> Result<ConsumerHandle, BrokerError> {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else {
+            return refused(BrokerErrorKind::ServiceNotReady, format!("Subscription {name} is gone"));
+        };
+        subscription.check_join(request.sub_type, &request.key_shared)?;
+        if subscription.consumers().is_empty() {
+            let mark_delete = self.ledger.mark_delete(subscription.cursor).unwrap_or(Position::EARLIEST);
+            let sought = subscription.sought.take();
+            subscription.compacted = request.read_compacted.then(|| ReadsCompacted::new(&request, mark_delete, sought));
+        }
+        let key = turn.key();
+        let slot = turn.out.register(&request.outbox);
+        let mut consumer =
+            Consumer::new(key, request.consumer_id, slot, request.name.as_str().into(), request.priority_level);
+        consumer.epoch = request.consumer_epoch;
+        consumer.peer = request.peer;
+        consumer.metadata = request.metadata;
+        consumer.takes_any_schema = request.takes_any_schema;
+        consumer.connected_since_ms = turn.now.unix_ms;
+        let now_ms = turn.now.monotonic_ms;
+        let join =
+            Join { sub_type: request.sub_type, key_shared: &request.key_shared, topic: self.name.as_str(), now_ms };
+        subscription.join(join, consumer, turn.out);
+        let due_ms = subscription.due_ms();
+        self.consuming.consumers.insert(key, name.clone());
+        self.note_use(name, turn);
+        self.call_at(due_ms);
+        Ok(ConsumerHandle {
+            mailbox: turn.env.mailbox.clone(),
+            topic: self.key,
+            consumer: key,
+            consumer_id: request.consumer_id,
+            outbox: request.outbox,
+            closed: false,
+        })
+    }
+
+    /// Moves the subscription back by that much time (its other consumers are closed), then joins it. A move that fails is
+    /// no reason to refuse: the consumer begins where the subscription stands.
+    fn join_rolled_back(
+        &mut self,
+        name: &Arc<str>,
+        request: Box<NewConsumer>,
+        rollback: Duration,
+        reply: Reply<ConsumerHandle>,
+        turn: &mut Turn<'_>,
+    ) {
+        if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
+            subscription.expected += 1;
+        }
+        let begin_ms = turn.now.unix_ms.saturating_sub(u64::try_from(rollback.as_millis()).unwrap_or(u64::MAX));
+        let token = self.token(Waiting::Find(Find::Join { request, reply }));
+        self.ledger.find_published(begin_ms, Position::EARLIEST, token, turn.effects);
+    }
+
+    pub(super) fn begin_at(
+        &mut self,
+        request: Box<NewConsumer>,
+        reply: Reply<ConsumerHandle>,
+        found: Result<Option<Position>, ReadError>,
+        turn: &mut Turn<'_>,
+    ) {
+        let name: Arc<str> = request.subscription.as_str().into();
+        let Some(subscription) = self.consuming.subscriptions.get_mut(&name) else {
+            let message = format!("Subscription {name} is gone");
+            return drop(reply.send(refused(BrokerErrorKind::ServiceNotReady, message)));
+        };
+        let last = match found {
+            Ok(last) if !subscription.resetting => last,
+            Ok(_) => return self.join_expected(&name, request, reply, turn),
+            Err(error) => {
+                let error = read_error(&error);
+                tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot begin at a time");
+                return self.join_expected(&name, request, reply, turn);
+            }
+        };
+        subscription.resetting = true;
+        let cursor = subscription.cursor;
+        self.close_consumers(&name, Comeback::AtOnce, turn);
+        let token = self.token(Waiting::Join { request, reply });
+        let mark_delete = last.unwrap_or_else(|| self.ledger.start());
+        self.ledger.reset_cursor(turn.now, cursor, mark_delete, Some(token), turn.effects);
+    }
+
+    pub(super) fn joined_at(
+        &mut self,
+        request: Box<NewConsumer>,
+        reply: Reply<ConsumerHandle>,
+        result: Result<(), CursorError>,
+        turn: &mut Turn<'_>,
+    ) {
+        let name: Arc<str> = request.subscription.as_str().into();
+        if let Err(error) = result {
+            let error = cursor_error(&error);
+            tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot begin at a time");
+        }
+        self.end_reset(&name);
+        self.join_expected(&name, request, reply, turn);
+        self.let_return(&name, turn);
+    }
+
+    fn join_expected(
+        &mut self,
+        name: &Arc<str>,
+        mut request: Box<NewConsumer>,
+        reply: Reply<ConsumerHandle>,
+        turn: &mut Turn<'_>,
+    ) {
+        if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
+            subscription.expected -= 1;
+        }
+        request.start_rollback = None;
+        self.subscribe(request, reply, turn);
+        self.drop_unused(name, turn);
+    }
+
+    fn start_of(&self, request: &NewConsumer) -> CursorStart {
+        let created_ms = self.ledger.managed().map_or(0, ManagedLedger::created_ms);
+        let initial = match request.initial_position {
+            InitialPosition::LatestUnlessCreated { from_ms, until_ms }
+                if (from_ms..=until_ms).contains(&created_ms) =>
+            {
+                CursorStart::Earliest
+            }
+            InitialPosition::Latest | InitialPosition::LatestUnlessCreated { .. } => CursorStart::Latest,
+            InitialPosition::Earliest => CursorStart::Earliest,
+        };
+        let Some(mut position) = request.start_at.filter(|_| !request.durable) else { return initial };
+        if position.ledger.0 >= 0 && position.entry.0 >= 0 {
+            position.entry = position.entry.previous();
+        }
+        match position {
+            Position::EARLIEST => CursorStart::Earliest,
+            position if position > self.ledger.last_confirmed() => initial,
+            position => CursorStart::After(position),
+        }
+    }
+
+    /// Takes a consumer out of its subscription.
+    fn remove_consumer(&mut self, key: u64, turn: &mut Turn<'_>) {
+        let Some(name) = self.consuming.consumers.remove(&key) else { return };
+        let Some(subscription) = self.consuming.subscriptions.get_mut(&name) else { return };
+        if let Some(consumer) = subscription.leave(key, self.name.as_str(), turn.now.monotonic_ms, turn.out) {
+            turn.out.release(consumer.slot);
+        }
+        let due_ms = subscription.due_ms();
+        self.call_at(due_ms);
+        self.dirty = true;
+        self.drop_unused(&name, turn);
+    }
+
+    /// Tells the consumers to reconnect; a non-durable subscription goes with them.
+    pub(super) fn disconnect_consumers(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
+        self.close_consumers(name, Comeback::LookUp, turn);
+        self.drop_unused(name, turn);
+    }
+
+    /// The same, but even a non-durable subscription stays, for their return.
+    pub(super) fn close_consumers(&mut self, name: &Arc<str>, comeback: Comeback, turn: &mut Turn<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        let closed: Vec<_> = subscription
+            .consumers()
+            .iter()
+            .map(|consumer| (consumer.key, consumer.slot, consumer.consumer_id))
+            .collect();
+        for (key, slot, consumer_id) in closed {
+            turn.out.push(slot, Outgoing::CloseConsumer { consumer_id, comeback });
+            // Who asked for this is answered behind it, perhaps at once and on another thread.
+            turn.out.say_now(slot);
+            subscription.leave(key, self.name.as_str(), turn.now.monotonic_ms, turn.out);
+            self.consuming.consumers.remove(&key);
+            turn.out.release(slot);
+        }
+        self.dirty = true;
+    }
+
+    pub(crate) fn consumer_command(&mut self, key: u64, command: ConsumerCommand, turn: &mut Turn<'_>) {
+        let name = self.consuming.consumers.get(&key).cloned();
+        let Some((name, subscription)) =
+            name.and_then(|name| Some((name.clone(), self.consuming.subscriptions.get_mut(&name)?)))
+        else {
+            return no_consumer(command);
+        };
+        match command {
+            ConsumerCommand::Seek { reply, .. } if self.ledger.managed().is_none() => {
+                // There is nowhere to go, and the original says yes to that.
+                drop(reply.send(Ok(())));
+            }
+            ConsumerCommand::LastMessageId { reply } if self.ledger.managed().is_none() => {
+                let message = "a non-persistent topic has no last message";
+                drop(reply.send(refused(BrokerErrorKind::Unknown, message)));
+            }
+            ConsumerCommand::Flow(permits) => {
+                self.dirty |= subscription.flow(key, permits, turn.now.unix_ms);
+            }
+            ConsumerCommand::Ack(ack, receipt) => self.ack(key, &name, &ack, receipt, turn),
+            ConsumerCommand::AckInTransaction(ack, receipt) => self.ack_in_transaction(&name, *ack, receipt, turn),
+            ConsumerCommand::Redeliver(what, epoch) => {
+                let positions = match &what {
+                    Redeliver::All => None,
+                    Redeliver::Some(positions) => Some(positions.as_slice()),
+                };
+                subscription.redeliver(key, positions, epoch);
+                self.dirty = true;
+            }
+            ConsumerCommand::Unsubscribe { force, reply } => {
+                if !force && (subscription.consumers().len() > 1 || !subscription.is_in_charge(key)) {
+                    let message = "Unconnected or shared consumer attempting to unsubscribe";
+                    return drop(reply.send(refused(BrokerErrorKind::Metadata, message)));
+                }
+                // Its own connection knows that this consumer ends.
+                self.remove_consumer(key, turn);
+                self.delete_cursor(&name, reply, turn);
+            }
+            ConsumerCommand::Seek { to, reply } => self.seek(&name, to, reply, turn),
+            ConsumerCommand::LastMessageId { reply } => self.last_message_id(Some(name), reply, turn),
+            ConsumerCommand::Stats { reply } => drop(reply.send(self.consumer_snapshot(key, &name))),
+            ConsumerCommand::Close { reply } => {
+                self.remove_consumer(key, turn);
+                answer(reply);
+            }
+        }
+    }
+
+    fn consumer_snapshot(&self, key: u64, name: &Arc<str>) -> Result<ConsumerSnapshot, BrokerError> {
+        let found = self
+            .consuming
+            .subscriptions
+            .get(name)
+            .and_then(|subscription| Some((subscription, subscription.consumer(key)?)));
+        let Some((subscription, consumer)) = found else {
+            return refused(BrokerErrorKind::ConsumerNotFound, "Consumer not found");
+        };
+        Ok(ConsumerSnapshot {
+            stats: super::stats::consumer_stats(consumer, subscription.key_shares().as_ref()),
+            sub_type: subscription.sub_type().map_or("None", SubscriptionType::name),
+            msg_backlog: self.readable_backlog(subscription.cursor),
+        })
+    }
+}
+
+/// The consumer was closed by the broker while the command was on its way.
+fn no_consumer(command: ConsumerCommand) {
+    let gone = || BrokerError::new(BrokerErrorKind::Metadata, "Consumer not found");
+    match command {
+        // A dropped receipt tells.
+        ConsumerCommand::Flow(_)
+        | ConsumerCommand::Ack(..)
+        | ConsumerCommand::AckInTransaction(..)
+        | ConsumerCommand::Redeliver(..) => {}
+        ConsumerCommand::Unsubscribe { reply, .. } | ConsumerCommand::Seek { reply, .. } => {
+            drop(reply.send(Err(gone())))
+        }
+        ConsumerCommand::LastMessageId { reply } => drop(reply.send(Err(gone()))),
+        ConsumerCommand::Stats { reply } => drop(reply.send(Err(gone()))),
+        ConsumerCommand::Close { reply } => answer(reply),
+    }
+}

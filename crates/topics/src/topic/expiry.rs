@@ -1,0 +1,116 @@
+//! Expiring messages of a subscription: what is old, or up to a position, counts as acknowledged.
+
+use std::sync::Arc;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::{Position, ReadError};
+
+use super::looks::{Find, no_subscription, read_error};
+use super::subscriptions::{Waiting, refused};
+use super::{State, Topic, Turn};
+use crate::consuming::Expiry;
+use crate::mailbox::Reply;
+
+/// A backlog below this is left alone as long as it has a consumer and its oldest message is not old enough.
+const SMALL_BACKLOG: u64 = 1000;
+
+impl Topic {
+    /// Now and then: what is older than the time to live counts as acknowledged.
+    pub(super) fn expire_by_age(&mut self, turn: &mut Turn<'_>) {
+        let config = &turn.env.config;
+        let interval_ms = config.message_expiry_check_interval.as_millis() as u64;
+        if self.upkeep.expiry_window.ended(turn.now.monotonic_ms, interval_ms).is_none() {
+            return;
+        }
+        let Some(age) = self.policies.message_ttl else { return };
+        if !matches!(self.state, State::Open) {
+            return;
+        }
+        // A reader has no backlog that somebody should have read: it is where it has come to, and sees all that is stored.
+        let durable = self.consuming.subscriptions.iter().filter(|(_, subscription)| subscription.durable);
+        let names: Vec<Arc<str>> = durable.map(|(name, _)| name.clone()).collect();
+        for name in names {
+            // Nobody waits: that there was nothing to expire is no news.
+            let (reply, _) = tokio::sync::oneshot::channel();
+            self.expire(&name, Expiry::OlderThan(age), reply, turn);
+        }
+    }
+
+    /// `AlreadyExists` (the original's 409): there is nothing to expire, or it is being done.
+    pub(super) fn expire(&mut self, name: &Arc<str>, expiry: Expiry, reply: Reply<()>, turn: &mut Turn<'_>) {
+        let (backlog, after) = {
+            let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
+            (self.ledger.backlog_entries(subscription.cursor), self.ledger.mark_delete(subscription.cursor))
+        };
+        let idle = backlog == 0 && matches!(expiry, Expiry::OlderThan(_));
+        let beyond = matches!(expiry, Expiry::Through(position) if position > self.ledger.last_confirmed());
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        if idle || beyond || subscription.expiring {
+            return drop(reply.send(self.not_expired(name, &expiry)));
+        }
+        match expiry {
+            Expiry::OlderThan(age) => {
+                subscription.expiring = true;
+                // No age at all expires nothing.
+                let before_ms = match age.as_millis() as u64 {
+                    0 => 0,
+                    age_ms => turn.now.unix_ms.saturating_sub(age_ms),
+                };
+                let token = self.token(Waiting::Find(Find::Expire { name: name.clone(), reply }));
+                self.ledger.find_published(before_ms, after.unwrap_or(Position::EARLIEST), token, turn.effects);
+            }
+            Expiry::Through(position) => self.expire_through(name, position, reply, turn),
+        }
+    }
+
+    pub(super) fn expire_found(
+        &mut self,
+        name: &Arc<str>,
+        found: Result<Option<Position>, ReadError>,
+        reply: Reply<()>,
+        turn: &mut Turn<'_>,
+    ) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else {
+            return drop(reply.send(Err(no_subscription(name, self.name.as_str()))));
+        };
+        subscription.expiring = false;
+        let connected = !subscription.consumers().is_empty();
+        match found {
+            Ok(Some(position)) => self.expire_through(name, position, reply, turn),
+            Ok(None) if connected && self.ledger.backlog_entries(subscription.cursor) < SMALL_BACKLOG => {
+                drop(reply.send(self.not_expired(name, &Expiry::OlderThan(std::time::Duration::ZERO))));
+            }
+            Ok(None) => {
+                subscription.counters.last_expire_ms = turn.now.unix_ms;
+                drop(reply.send(Ok(())));
+            }
+            Err(error) => drop(reply.send(Err(read_error(&error)))),
+        }
+    }
+
+    fn expire_through(&mut self, name: &Arc<str>, position: Position, reply: Reply<()>, turn: &mut Turn<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
+        let cursor = subscription.cursor;
+        let before = self.ledger.backlog_entries(cursor);
+        self.acknowledge_through(name, position, reply, turn);
+        let expired = before.saturating_sub(self.ledger.backlog_entries(cursor));
+        if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
+            subscription.counters.expired += expired;
+            subscription.counters.last_expire_ms = turn.now.unix_ms;
+        }
+    }
+
+    fn not_expired(&self, name: &str, expiry: &Expiry) -> Result<(), BrokerError> {
+        let (what, why) = match expiry {
+            Expiry::OlderThan(_) => {
+                ("timestamp", "due to ongoing message expiration not finished or subscription almost catch up")
+            }
+            Expiry::Through(_) => {
+                ("position", "due to ongoing message expiration not finished or invalid message position provided")
+            }
+        };
+        let message =
+            format!("Expire message by {what} not issued on topic {} for subscription {name} {why}", self.name);
+        refused(BrokerErrorKind::AlreadyExists, message)
+    }
+}

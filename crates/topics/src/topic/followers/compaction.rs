@@ -1,0 +1,505 @@
+//! Compaction: of every key only the newest message is kept in a ledger beside the topic, for consumers that want no more.
+//!
+//! Its cursor `__compaction` stands where that ledger ends, and its properties name the ledger, as in the original. They also name
+//! every ledger that is being written or not needed any more, before it is one: so none is left behind, whenever this ends.
+//! [`crate::chores`] does the work, [`reading`] says what consumers read.
+//!
+//! In order: an id is drawn, and written down as one of a ledger that goes. The ledger is written. It becomes the compacted one, and the
+//! one before it goes. Only when that is durable the cursor moves, which lets the topic be trimmed.
+
+mod reading;
+
+use std::sync::Arc;
+
+use bookkeeper_proto::LedgerId;
+use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log, is_system};
+use compaction::{BYTES_PER_KEY, Rules};
+use ledger::Chain;
+use managed_ledger::{Ack, CursorError, CursorId, InitialPosition, ManagedLedger, Now, Position};
+
+use super::SystemCursor;
+use crate::backoff::Backoff;
+use crate::chores::compacted::{Compacted, MAX_BATCH_BYTES};
+use crate::chores::compacting::{CompactionJob, Stretch, Waiter};
+use crate::chores::{Chore, ChoreDone};
+use crate::mailbox::{CompactionStatus, Reply};
+use crate::stats::{CompactedLedgerStats, CompactionStats};
+use crate::topic::backlog_quota::bytes_behind;
+use crate::topic::owners::Owner;
+use crate::topic::subscriptions::Waiting;
+use crate::topic::{Topic, Turn};
+
+use self::reading::Asking;
+pub(crate) use self::reading::ReadsCompacted;
+pub(in crate::topic) use self::reading::Source;
+
+/// The original's name.
+pub(in crate::topic) const CURSOR: &str = "__compaction";
+
+/// The cursor's property that names the compacted ledger, in the original's words.
+const LEDGER: &str = "CompactedTopicLedger";
+
+/// What the names of properties begin with that name ledgers which are to be deleted. Only ours.
+const OBSOLETE: &str = "hulse.obsoleteLedger.";
+
+pub(in crate::topic) struct Compaction {
+    cursor: SystemCursor,
+    step: Step,
+    /// Somebody has asked for it, and it has not come to its end.
+    is_wanted: bool,
+    latest: Latest,
+    obsolete: Vec<Obsolete>,
+    /// Who wants to know the last message before the compacted ledger has been opened.
+    asking: Vec<Asking>,
+    outcome: CompactionStatus,
+    stats: CompactionStats,
+    started_ms: u64,
+    checked_ms: u64,
+    backoff: Backoff,
+}
+
+enum Step {
+    Idle,
+    /// An id for the next ledger is being drawn.
+    Drawing,
+    /// It is being written down.
+    Announcing(LedgerId),
+    Writing(LedgerId, #[expect(dead_code, reason = "its end is the news")] Waiter),
+    /// The cursor is told to name it.
+    Storing(Compacted),
+}
+
+/// The compacted ledger that the cursor names.
+enum Latest {
+    None,
+    Opening(LedgerId),
+    Open(Arc<Compacted>),
+    /// It is tried again.
+    Unreadable {
+        ledger: LedgerId,
+        error: String,
+    },
+}
+
+/// A ledger that goes.
+struct Obsolete {
+    ledger: LedgerId,
+    /// There may still be consumers who read it.
+    held: Option<Arc<Compacted>>,
+    is_going: bool,
+}
+
+impl Default for Compaction {
+    fn default() -> Self {
+        Self {
+            cursor: SystemCursor::new(CURSOR, Owner::Compaction),
+            step: Step::Idle,
+            is_wanted: false,
+            latest: Latest::None,
+            obsolete: Vec::new(),
+            asking: Vec::new(),
+            outcome: CompactionStatus::NotRun,
+            stats: CompactionStats::default(),
+            started_ms: 0,
+            checked_ms: 0,
+            backoff: Backoff::default(),
+        }
+    }
+}
+
+impl Compaction {
+    pub(in crate::topic) fn stats(&self) -> CompactionStats {
+        self.stats.clone()
+    }
+
+    pub(in crate::topic) fn ledger_stats(&self) -> CompactedLedgerStats {
+        match &self.latest {
+            Latest::Open(compacted) => CompactedLedgerStats {
+                ledger_id: compacted.ledger.0,
+                entries: compacted.last.0 + 1,
+                size: i64::try_from(compacted.bytes).unwrap_or(i64::MAX),
+                ..CompactedLedgerStats::default()
+            },
+            Latest::Unreadable { ledger, .. } => {
+                CompactedLedgerStats { ledger_id: ledger.0, ..CompactedLedgerStats::default() }
+            }
+            Latest::None | Latest::Opening(_) => CompactedLedgerStats::default(),
+        }
+    }
+
+    /// Ledgers that go with the topic.
+    pub(in crate::topic) fn ledgers(&self) -> Vec<LedgerId> {
+        self.latest_ledger().into_iter().chain(self.obsolete.iter().map(|one| one.ledger)).collect()
+    }
+
+    /// What is being written is not needed: the next owner of the topic deletes it.
+    pub(in crate::topic) fn stop(&mut self) {
+        self.step = Step::Idle;
+        self.is_wanted = false;
+        // Who waits learns from the dropped reply.
+        self.asking.clear();
+    }
+
+    fn latest_ledger(&self) -> Option<LedgerId> {
+        match &self.latest {
+            Latest::Open(compacted) => Some(compacted.ledger),
+            Latest::Opening(ledger) | Latest::Unreadable { ledger, .. } => Some(*ledger),
+            Latest::None => None,
+        }
+    }
+
+    /// With `ledger` as the compacted one.
+    fn properties(&self, ledger: Option<LedgerId>) -> Vec<(String, i64)> {
+        let obsolete = self.obsolete.iter().map(|one| (format!("{OBSOLETE}{}", one.ledger), one.ledger.0));
+        ledger.map(|ledger| (LEDGER.to_owned(), ledger.0)).into_iter().chain(obsolete).collect()
+    }
+
+    /// What lies behind this is only in the log.
+    fn end(&self) -> Position {
+        match &self.latest {
+            Latest::Open(compacted) => compacted.end,
+            Latest::None | Latest::Opening(_) | Latest::Unreadable { .. } => Position::EARLIEST,
+        }
+    }
+
+    fn succeeded(&mut self, now: Now) {
+        self.stats.last_compaction_succeed_timestamp = now.unix_ms;
+        self.ended(CompactionStatus::Succeeded, now);
+    }
+
+    fn failed(&mut self, error: String, now: Now) {
+        self.step = Step::Idle;
+        self.stats.last_compaction_failed_timestamp = now.unix_ms;
+        self.ended(CompactionStatus::Failed(error), now);
+    }
+
+    fn ended(&mut self, outcome: CompactionStatus, now: Now) {
+        self.is_wanted = false;
+        self.outcome = outcome;
+        self.stats.last_compaction_duration_time_in_mills = now.unix_ms.saturating_sub(self.started_ms);
+    }
+
+    /// Sends for what nobody reads any more.
+    fn delete_obsolete(&mut self, chores: &mut Vec<Chore>) {
+        let being_written = match &self.step {
+            Step::Announcing(ledger) | Step::Writing(ledger, _) => Some(*ledger),
+            Step::Storing(compacted) => Some(compacted.ledger),
+            Step::Idle | Step::Drawing => None,
+        };
+        let is_free = |one: &&mut Obsolete| {
+            let is_held = one.held.as_ref().is_some_and(|held| Arc::strong_count(held) > 1);
+            !one.is_going && !is_held && being_written != Some(one.ledger)
+        };
+        for one in self.obsolete.iter_mut().filter(is_free) {
+            one.is_going = true;
+            chores.push(Chore::Delete { ledger: one.ledger });
+        }
+    }
+}
+
+impl Topic {
+    pub(in crate::topic) fn compaction_cursor(&self) -> Option<CursorId> {
+        self.ledger.managed().and_then(|ledger| ledger.cursor_named(CURSOR))
+    }
+
+    /// The topic has been opened.
+    pub(in crate::topic) fn open_compaction(&mut self, turn: &mut Turn<'_>) {
+        if let Some(cursor) = self.compaction_cursor()
+            && let Some(stats) = self.ledger.cursor_stats(cursor, 0)
+        {
+            let compaction = &mut self.followers.compaction;
+            for (name, ledger) in stats.properties {
+                let ledger = LedgerId(ledger);
+                if name == LEDGER {
+                    compaction.latest = Latest::Opening(ledger);
+                    turn.chores.push(Chore::Open { ledger, mark_delete: stats.mark_delete });
+                } else if name.starts_with(OBSOLETE) {
+                    compaction.obsolete.push(Obsolete { ledger, held: None, is_going: false });
+                }
+            }
+            compaction.delete_obsolete(turn.chores);
+        }
+        self.settle_compaction(turn);
+    }
+
+    /// `None`: it is compacted only when somebody asks for it.
+    fn compaction_threshold(&self) -> Option<u64> {
+        // Those of the system are compacted whenever something has come.
+        let threshold = self.policies.compaction_threshold_bytes.or(is_system(&self.name).then_some(0));
+        threshold.filter(|_| self.ledger.managed().is_some() && !is_coordinator_log(&self.name))
+    }
+
+    pub(in crate::topic) fn compact(&mut self, reply: Reply<()>, turn: &mut Turn<'_>) {
+        if is_coordinator_log(&self.name) {
+            let message = format!("topic {} holds no messages, and cannot be compacted", self.name);
+            return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))));
+        }
+        if self.followers.compaction.is_wanted {
+            let error = BrokerError::new(BrokerErrorKind::AlreadyExists, "Compaction already in progress");
+            return drop(reply.send(Err(error)));
+        }
+        self.begin_compaction(turn);
+        drop(reply.send(Ok(())));
+    }
+
+    fn begin_compaction(&mut self, turn: &mut Turn<'_>) {
+        let compaction = &mut self.followers.compaction;
+        compaction.is_wanted = true;
+        compaction.started_ms = turn.now.unix_ms;
+        self.settle_compaction(turn);
+    }
+
+    pub(in crate::topic) fn compaction_status(&self) -> CompactionStatus {
+        let Compaction { is_wanted, outcome, .. } = &*self.followers.compaction;
+        if *is_wanted { CompactionStatus::Running } else { outcome.clone() }
+    }
+
+    /// Begins what is wanted, unless it is under way. The cursor is there before there is anything to compact, so that nothing is
+    /// trimmed unseen.
+    pub(in crate::topic) fn settle_compaction(&mut self, turn: &mut Turn<'_>) {
+        let is_automatic = self.compaction_threshold().is_some();
+        let cursor = self.compaction_cursor();
+        let is_staying = self.is_staying();
+        let compaction = &mut self.followers.compaction;
+        if !is_staying || compaction.cursor.is_busy() || !matches!(compaction.step, Step::Idle) {
+            return;
+        }
+        match (cursor, &compaction.latest) {
+            (None, _) if compaction.is_wanted || is_automatic && compaction.backoff.is_due(turn.now.monotonic_ms) => {
+                compaction.cursor.create(InitialPosition::Earliest, &mut self.ledger, &mut self.tokens, turn);
+            }
+            (Some(_), Latest::Unreadable { error, .. }) if compaction.is_wanted => {
+                let error = error.clone();
+                compaction.failed(error, turn.now);
+            }
+            (Some(_), Latest::None | Latest::Open(_)) if compaction.is_wanted => {
+                if self.ledger.managed().is_some_and(|log| stretches(log, compaction.end()).is_empty()) {
+                    // Nothing has come since.
+                    return compaction.succeeded(turn.now);
+                }
+                compaction.step = Step::Drawing;
+                turn.chores.push(Chore::DrawId);
+            }
+            // It goes on when the compacted ledger is open; or nobody wants anything.
+            (None | Some(_), _) => {}
+        }
+    }
+
+    /// The cursor was created or written, or not.
+    pub(in crate::topic) fn compaction_done(
+        &mut self,
+        token: u64,
+        result: Result<(), CursorError>,
+        turn: &mut Turn<'_>,
+    ) {
+        let is_staying = self.is_staying();
+        let compaction = &mut self.followers.compaction;
+        if !compaction.cursor.is_done(token) || !is_staying {
+            return;
+        }
+        match (std::mem::replace(&mut compaction.step, Step::Idle), result) {
+            (Step::Announcing(ledger), Ok(())) => self.write_compacted(ledger, turn),
+            (Step::Storing(compacted), Ok(())) => self.compacted(compacted, turn),
+            (step, Ok(())) => {
+                compaction.step = step;
+                self.settle_compaction(turn);
+            }
+            (Step::Storing(_), Err(_)) | (_, Err(CursorError::Exists { .. })) => {
+                // Nobody knows which ledger is named now, or there is a cursor left by an attempt whose outcome was unknown. It is
+                // found when the topic opens again.
+                let (closed, _) = tokio::sync::oneshot::channel();
+                self.close(closed, turn);
+            }
+            (_, Err(error)) => {
+                compaction.backoff.failed(turn.now.monotonic_ms);
+                self.compaction_failed(&error, turn);
+            }
+        }
+    }
+
+    fn compaction_failed(&mut self, error: &dyn std::error::Error, turn: &mut Turn<'_>) {
+        let error = Chain(error).to_string();
+        tracing::warn!(topic = %self.name, error, "cannot compact the topic: it stays as it is");
+        self.followers.compaction.failed(error, turn.now);
+        self.followers.compaction.delete_obsolete(turn.chores);
+    }
+
+    /// Sends for the new ledger, whose id is written down.
+    fn write_compacted(&mut self, ledger: LedgerId, turn: &mut Turn<'_>) {
+        let config = &turn.env.config;
+        let compaction = &mut self.followers.compaction;
+        let previous = match &compaction.latest {
+            Latest::Open(compacted) => Some(compacted.clone()),
+            Latest::None | Latest::Opening(_) | Latest::Unreadable { .. } => None,
+        };
+        let begin = compaction.end();
+        let stretches: Vec<Stretch> = self.ledger.managed().map(|log| stretches(log, begin)).unwrap_or_default();
+        let waiter = Waiter::new();
+        turn.chores.push(Chore::Compact(Box::new(CompactionJob {
+            topic: self.name.clone(),
+            partition: self.partition,
+            ledger,
+            previous,
+            stretches,
+            end: self.ledger.last_confirmed().max(begin),
+            rules: Rules {
+                retain_keyless: config.compaction.retain_keyless,
+                keys_per_pass: (config.compaction.memory_bytes / BYTES_PER_KEY).max(1),
+                max_batch_bytes: MAX_BATCH_BYTES,
+            },
+            skips_lost_entries: self.ledger.managed().is_some_and(|log| log.config().skips_lost_entries),
+            wanted: waiter.wanted(),
+            transactions: None,
+        })));
+        compaction.step = Step::Writing(ledger, waiter);
+    }
+
+    /// The cursor names the new ledger, and that is durable.
+    fn compacted(&mut self, compacted: Compacted, turn: &mut Turn<'_>) {
+        let compaction = &mut self.followers.compaction;
+        let (ledger, entries) = (compacted.ledger, compacted.last.0 + 1);
+        compaction.latest = Latest::Open(Arc::new(compacted));
+        compaction.succeeded(turn.now);
+        compaction.delete_obsolete(turn.chores);
+        tracing::info!(topic = %self.name, %ledger, entries, "topic compacted");
+        self.dirty = true;
+        self.let_compacted_go(turn);
+    }
+
+    /// The compacted ledger is open, and durably named: what is in there may be trimmed.
+    fn let_compacted_go(&mut self, turn: &mut Turn<'_>) {
+        if let Some(cursor) = self.compaction_cursor() {
+            let ack = Ack::Cumulative { position: self.followers.compaction.end(), remaining: Vec::new() };
+            self.ledger.ack(turn.now, cursor, &ack, None, turn.effects);
+        }
+    }
+
+    /// The topic is about to be truncated.
+    pub(in crate::topic) fn skip_uncompacted(&mut self, reply: Reply<()>, turn: &mut Turn<'_>) {
+        // The last ledger stays, and its messages count.
+        let ledgers = self.ledger.stats().ledgers;
+        let (Some(cursor), [.., closed, _]) = (self.compaction_cursor(), &ledgers[..]) else {
+            return drop(reply.send(Ok(())));
+        };
+        let position = Position::new(closed.ledger.0, closed.entries as i64 - 1).min(self.ledger.last_confirmed());
+        let ack = Ack::Cumulative { position, remaining: Vec::new() };
+        let token = self.token(Waiting::Moved { reply });
+        self.ledger.ack(turn.now, cursor, &ack, Some(token), turn.effects);
+    }
+
+    pub(crate) fn chore_done(&mut self, done: ChoreDone, turn: &mut Turn<'_>) {
+        if !self.is_staying() {
+            // Whatever was written is named by the cursor as a ledger that goes.
+            return;
+        }
+        let compaction = &mut self.followers.compaction;
+        match (done, &compaction.step) {
+            (ChoreDone::IdDrawn(Ok(ledger)), Step::Drawing) => {
+                compaction.step = Step::Announcing(ledger);
+                compaction.obsolete.push(Obsolete { ledger, held: None, is_going: false });
+                self.write_compaction_cursor(self.followers.compaction.latest_ledger(), turn);
+            }
+            (ChoreDone::Compacted(Ok((new, removed))), Step::Writing(ledger, _)) if new.ledger == *ledger => {
+                compaction.obsolete.retain(|one| one.ledger != new.ledger);
+                if let Latest::Open(old) = &compaction.latest {
+                    let held = Some(old.clone());
+                    compaction.obsolete.push(Obsolete { ledger: old.ledger, held, is_going: false });
+                }
+                compaction.stats.last_compaction_removed_event_count = removed;
+                let ledger = new.ledger;
+                compaction.step = Step::Storing(new);
+                self.write_compaction_cursor(Some(ledger), turn);
+            }
+            (ChoreDone::IdDrawn(Err(error)), Step::Drawing) => self.compaction_failed(&error, turn),
+            (ChoreDone::Compacted(Err(error)), Step::Writing(..)) => self.compaction_failed(&error, turn),
+            // Of one that has been given up. Its ledger is named as one that goes.
+            (ChoreDone::IdDrawn(_) | ChoreDone::Compacted(_), _) => {}
+            (ChoreDone::Opened { ledger, result: Ok(compacted) }, _) => {
+                debug_assert_eq!(ledger, compacted.ledger);
+                compaction.latest = Latest::Open(Arc::new(compacted));
+                // The owner before may not have come to that.
+                self.let_compacted_go(turn);
+                self.compaction_opened(turn);
+            }
+            (ChoreDone::Opened { ledger, result: Err(error) }, _) => {
+                let error = Chain(&error).to_string();
+                tracing::error!(topic = %self.name, %ledger, error, "the compacted topic cannot be read, trying again");
+                compaction.backoff.failed(turn.now.monotonic_ms);
+                compaction.latest = Latest::Unreadable { ledger, error };
+                self.compaction_opened(turn);
+            }
+            (ChoreDone::Read { reader, from, result }, _) => self.compacted_read(reader, from, result, turn),
+            (ChoreDone::Deleted { ledger, result: Ok(()) }, _) => {
+                compaction.obsolete.retain(|one| one.ledger != ledger);
+                // Not while something else is being written that names it, too.
+                if !compaction.cursor.is_busy() {
+                    let properties = compaction.properties(compaction.latest_ledger());
+                    if let Some(cursor) = self.compaction_cursor()
+                        && let Some(log) = self.ledger.managed_mut()
+                    {
+                        log.set_cursor_properties(turn.now, cursor, properties, None, turn.effects);
+                    }
+                }
+            }
+            (ChoreDone::Deleted { ledger, result: Err(error) }, _) => {
+                tracing::warn!(topic = %self.name, %ledger, error = %Chain(&error), "cannot delete a compacted ledger, trying again");
+                compaction.obsolete.iter_mut().filter(|one| one.ledger == ledger).for_each(|one| one.is_going = false);
+            }
+        }
+    }
+
+    fn compaction_opened(&mut self, turn: &mut Turn<'_>) {
+        self.dirty = true;
+        for Asking { subscription, reply } in std::mem::take(&mut self.followers.compaction.asking) {
+            self.last_message_id(Some(subscription), reply, turn);
+        }
+        self.settle_compaction(turn);
+    }
+
+    fn write_compaction_cursor(&mut self, ledger: Option<LedgerId>, turn: &mut Turn<'_>) {
+        let compaction = &mut self.followers.compaction;
+        let properties = compaction.properties(ledger);
+        if let Some(log) = self.ledger.managed_mut()
+            && let Some(cursor) = log.cursor_named(CURSOR)
+        {
+            compaction.cursor.write(cursor, properties, log, &mut self.tokens, turn);
+        }
+    }
+
+    /// To be called once a second.
+    pub(in crate::topic) fn tick_compaction(&mut self, turn: &mut Turn<'_>) {
+        let now_ms = turn.now.monotonic_ms;
+        let cursor = self.compaction_cursor();
+        let compaction = &mut self.followers.compaction;
+        if let Latest::Unreadable { ledger, .. } = compaction.latest
+            && compaction.backoff.is_due(now_ms)
+            && let Some(mark_delete) = cursor.and_then(|cursor| self.ledger.mark_delete(cursor))
+        {
+            compaction.latest = Latest::Opening(ledger);
+            turn.chores.push(Chore::Open { ledger, mark_delete });
+        }
+        compaction.delete_obsolete(turn.chores);
+        let interval_ms = turn.env.config.compaction.check_interval.as_millis() as u64;
+        if now_ms.saturating_sub(compaction.checked_ms) < interval_ms {
+            return;
+        }
+        compaction.checked_ms = now_ms;
+        let Some(threshold) = self.compaction_threshold() else { return };
+        let Some(cursor) = cursor else { return self.settle_compaction(turn) };
+        let mark_delete = self.ledger.mark_delete(cursor).unwrap_or(Position::EARLIEST);
+        if !self.followers.compaction.is_wanted && bytes_behind(&self.ledger.stats().ledgers, mark_delete) > threshold {
+            self.begin_compaction(turn);
+        }
+    }
+}
+
+/// All confirmed entries behind a position.
+fn stretches(log: &ManagedLedger, behind: Position) -> Vec<Stretch> {
+    let parts = log.stats().ledgers;
+    let stretch = |part: &managed_ledger::LedgerStats| {
+        let first = if part.ledger == behind.ledger { behind.entry.next() } else { bookkeeper_proto::EntryId(0) };
+        let last = bookkeeper_proto::EntryId(part.entries as i64 - 1);
+        (part.ledger >= behind.ledger && first <= last).then_some(Stretch { ledger: part.ledger, first, last })
+    };
+    parts.iter().filter_map(stretch).collect()
+}

@@ -1,0 +1,132 @@
+//! Producers of a topic that tells duplicates: what of theirs is stored, and when they are let in.
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::Position;
+
+use super::sequences::{MAX_NAME_BYTES, Numbered, Verdict};
+use super::{Step, look_at, remainder};
+use crate::outbound::Outgoing;
+use crate::producing::{NewProducer, Publish};
+use crate::topic::subscriptions::Joining;
+use crate::topic::{Topic, Turn};
+
+impl Topic {
+    /// What of a publish is to be stored. If that is nothing, it is answered in its turn.
+    pub(in crate::topic) fn new_part(
+        &mut self,
+        key: u64,
+        publish: Publish,
+        token: u64,
+        turn: &mut Turn<'_>,
+    ) -> Option<Publish> {
+        let Some(producer) = self.publishing.producers.get(&key) else { return Some(publish) };
+        let Some(deduplication) =
+            self.followers.deduplication.as_mut().filter(|one| !matches!(one.step, Step::Removing))
+        else {
+            return Some(publish);
+        };
+        let now_ms = turn.now.monotonic_ms;
+        // By the name it came in with: a message may say that it is another's.
+        let judge = |message: &Numbered<'_>| {
+            let message = Numbered { producer: &producer.name, ..*message };
+            deduplication.sequences.judge(&message, token, now_ms)
+        };
+        let judged = look_at(publish.payload.clone(), judge);
+        let (producer_id, sequence_id) = (producer.producer_id, publish.sequence_id);
+        let answer = match judged {
+            None | Some(Verdict::New) => return Some(publish),
+            Some(Verdict::NewBehind(stored)) => {
+                let rest = remainder::behind(stored, &publish, turn.env.config.max_message_bytes);
+                // Some messages twice are better than others never.
+                return Some(rest.unwrap_or(publish));
+            }
+            Some(Verdict::Duplicate) => Outgoing::Receipt {
+                producer_id,
+                sequence_id,
+                highest_sequence_id: publish.highest_sequence_id.unwrap_or(0),
+                position: Position::EARLIEST,
+            },
+            Some(Verdict::Undecided) => Outgoing::SendError {
+                producer_id,
+                sequence_id,
+                kind: BrokerErrorKind::Persistence,
+                message: "the message was sent before, and it is not known yet whether it is stored".into(),
+            },
+        };
+        self.answer_in_turn(key, answer, turn);
+        None
+    }
+
+    /// The publish with the token is durable.
+    pub(in crate::topic) fn sequence_stored(&mut self, token: u64, position: Position, turn: &mut Turn<'_>) {
+        let Some(deduplication) = &mut self.followers.deduplication else { return };
+        deduplication.end = position;
+        deduplication.entries += 1;
+        let is_due = deduplication.entries >= turn.env.config.deduplication.snapshot_entries;
+        if deduplication.sequences.stored(token) && !deduplication.waiting.is_empty() {
+            self.let_producers_in(turn);
+        }
+        if is_due {
+            self.take_snapshot(turn);
+        }
+    }
+
+    /// The publish with the token failed. Who waits for that goes on waiting: what is really there is read first.
+    pub(in crate::topic) fn sequence_failed(&mut self, token: u64) {
+        if let Some(deduplication) = &mut self.followers.deduplication {
+            deduplication.sequences.failed(token);
+        }
+    }
+
+    /// Whether the producer has to wait until it is known what is stored of it.
+    ///
+    /// One that comes back after its connection broke would else go on behind messages that may fail yet, or send them again
+    /// while nobody can say whether they are duplicates.
+    pub(in crate::topic) fn has_to_wait(
+        &self,
+        request: &NewProducer,
+        turn: &mut Turn<'_>,
+    ) -> Result<bool, BrokerError> {
+        let Some(deduplication) = &self.followers.deduplication else { return Ok(false) };
+        let name_bytes = request.name.as_deref().map_or(0, str::len);
+        if name_bytes > MAX_NAME_BYTES {
+            let message = format!(
+                "Producer name has {name_bytes} bytes: at most {MAX_NAME_BYTES} are possible on a topic with deduplication"
+            );
+            return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
+        }
+        match &deduplication.step {
+            Step::Creating | Step::Reading(_) => Ok(true),
+            Step::Failed(error) => Err(error.clone()),
+            Step::Removing => Ok(false),
+            Step::On => {
+                let name = request.name.as_deref().unwrap_or_default();
+                let is_connected = self.publishing.by_name.get(name).is_some_and(|key| {
+                    let slot = self.publishing.producers[key].slot;
+                    !turn.out.outbox(slot).is_closed()
+                });
+                Ok(!is_connected && deduplication.sequences.is_in_flight(name))
+            }
+        }
+    }
+
+    pub(in crate::topic) fn wait_for_sequences(&mut self, joining: Joining) {
+        if let Some(deduplication) = &mut self.followers.deduplication {
+            deduplication.waiting.push(joining);
+        }
+    }
+
+    /// Lets those in who have waited; some may have to go on waiting.
+    pub(super) fn let_producers_in(&mut self, turn: &mut Turn<'_>) {
+        let waiting =
+            self.followers.deduplication.as_mut().map(|one| std::mem::take(&mut one.waiting)).unwrap_or_default();
+        self.resume_producers(waiting, turn);
+    }
+
+    pub(super) fn resume_producers(&mut self, waiting: Vec<Joining>, turn: &mut Turn<'_>) {
+        for joining in waiting.into_iter().filter(|joining| !joining.is_given_up()) {
+            joining.resume(self, turn);
+        }
+        self.promote(turn);
+    }
+}

@@ -1,0 +1,474 @@
+//! Which messages of transactions may be seen: those that are committed.
+//!
+//! A [`Buffer`] decides. To tell what became of a message it must know everything behind it, so reading begins at the first message of
+//! a transaction that somebody comes upon, goes on to the end of the log, and from then on along with it. A topic
+//! without transactions pays nothing.
+//!
+//! What is open nobody may have come upon when the topic is opened. So while it has transactions, the property [`OPEN_FROM`] says where
+//! reading is to begin. Only the last message and statistics depend on it, never what consumers get.
+
+use std::sync::Arc;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use ledger::Chain;
+use managed_ledger::{AddError, CursorId, Entry, Lost, NewEntry, Position, Read, ReadError, ReadLimit};
+use pulsar_proto::transaction::{Outcome, Role, TxnId, marker, role_of};
+use tokio::sync::oneshot;
+use transactions::Buffer;
+use transactions::buffer::Ending;
+
+use crate::backoff::Backoff;
+use crate::consuming::LastMessageId;
+use crate::mailbox::Reply;
+use crate::producing::Publish;
+use crate::stats::{BufferStats, TransactionCounts};
+use crate::topic::owners::Owner;
+use crate::topic::{Topic, Turn};
+
+/// So many entries are read at once.
+const READ_ENTRIES: usize = 1000;
+
+/// The property of the managed ledger that names a position, as `ledger:entry`, before which no transaction is open. Only ours.
+pub(in crate::topic) const OPEN_FROM: &str = "hulse.open-transactions-from";
+
+/// How often that is moved on, or removed.
+const NOTE_MS: u64 = 10_000;
+
+/// Of a topic in which somebody has come upon a transaction.
+pub(in crate::topic) struct Transactions {
+    buffer: Buffer,
+    /// `buffer` knows the entries from there …
+    from: Position,
+    /// … up to there.
+    next: Position,
+    /// Entries are lost that it should know: what looks open may have ended.
+    has_gaps: bool,
+    /// The managed ledger's number for this reader.
+    reader: Option<u64>,
+    /// Where the read under way begins.
+    reading: Option<Position>,
+    /// Somebody waits for what lies behind `next`.
+    is_wanted: bool,
+    /// Since the last time that those who wait were told.
+    has_news: bool,
+    failed: Option<Backoff>,
+    /// They wait until the log has been read to its end.
+    asking: Vec<Asking>,
+    /// Of what was read, the last plain message or commit: nothing behind it may be seen.
+    last_seen: Option<Position>,
+    /// What [`OPEN_FROM`] says, and when that was looked at, by the monotonic clock.
+    noted: Option<(Position, u64)>,
+    /// Somebody has published in a transaction since.
+    is_in_use: bool,
+    committed: u64,
+    /// On their way to the log.
+    markers: Vec<(u64, TxnId, Outcome)>,
+    /// They wait for a marker.
+    ending: Vec<(TxnId, Reply<()>)>,
+}
+
+pub(in crate::topic) enum Asking {
+    LastMessage { subscription: Option<Arc<str>>, reply: Reply<LastMessageId> },
+    Stats { about: Option<TxnId>, reply: Reply<BufferStats> },
+}
+
+/// What a reader does with a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::topic) enum Fate {
+    Committed,
+    /// It is as if there were no such message.
+    Aborted,
+    /// Its reader waits, and hears when that changes.
+    Open,
+    /// The same, as long as the log behind it is being read.
+    Unknown,
+}
+
+/// What is to become of an entry whose metadata name a transaction.
+pub(in crate::topic) fn fate(transactions: &mut Option<Box<Transactions>>, entry: &Entry) -> Fate {
+    let Some(Role::Message(id)) = role_of(&entry.data) else { return Fate::Committed };
+    let known = transactions.get_or_insert_with(|| Transactions::from(entry.position));
+    if entry.position < known.from {
+        known.begin_at(entry.position);
+    }
+    if entry.position >= known.next {
+        known.is_wanted = true;
+        Fate::Unknown
+    } else if known.buffer.is_aborted(id) {
+        Fate::Aborted
+    } else if known.buffer.is_open(id) {
+        Fate::Open
+    } else {
+        Fate::Committed
+    }
+}
+
+impl Transactions {
+    fn from(position: Position) -> Box<Self> {
+        Box::new(Self {
+            buffer: Buffer::default(),
+            from: position,
+            next: position,
+            has_gaps: false,
+            reader: None,
+            reading: None,
+            is_wanted: false,
+            has_news: false,
+            failed: None,
+            asking: Vec::new(),
+            last_seen: None,
+            noted: None,
+            is_in_use: false,
+            committed: 0,
+            markers: Vec::new(),
+            ending: Vec::new(),
+        })
+    }
+
+    /// Somebody reads further back than ever.
+    fn begin_at(&mut self, position: Position) {
+        self.buffer.read_again();
+        (self.from, self.next) = (position, position);
+        (self.reading, self.has_gaps, self.last_seen) = (None, false, None);
+    }
+
+    fn learn(&mut self, entries: &[Entry]) {
+        for entry in entries {
+            let role = entry.facts.is_transactional.then(|| role_of(&entry.data)).flatten();
+            if let Some(role) = role {
+                self.buffer.stored(role, place(entry.position));
+                self.has_news |= matches!(role, Role::Marker(..));
+            }
+            if let None | Some(Role::Marker(_, Outcome::Committed)) = role {
+                self.last_seen = Some(entry.position);
+            }
+            self.next = entry.position.next_entry();
+        }
+    }
+
+    /// Whether reading began there, or before.
+    pub(in crate::topic) fn reaches(&self, position: Position) -> bool {
+        self.from <= position
+    }
+}
+
+pub(crate) fn place(position: Position) -> transactions::Position {
+    transactions::Position::new(position.ledger.0, position.entry.0)
+}
+
+pub(crate) fn position_of(place: transactions::Position) -> Position {
+    Position::new(place.ledger, place.entry)
+}
+
+impl Topic {
+    /// The topic has been opened.
+    pub(in crate::topic) fn open_transactions(&mut self, turn: &mut Turn<'_>) {
+        let Some((ledger, entry)) = self.ledger.property(OPEN_FROM).and_then(|text| text.split_once(':')) else {
+            return;
+        };
+        let (Ok(ledger), Ok(entry)) = (ledger.parse(), entry.parse()) else { return };
+        let from = Position::new(ledger, entry).min(self.ledger.last_confirmed().next_entry());
+        self.know_transactions_from(from).noted = Some((from, turn.now.monotonic_ms));
+        self.dirty = true;
+    }
+
+    /// Sees to it that reading begins there at the latest.
+    pub(in crate::topic) fn know_transactions_from(&mut self, from: Position) -> &mut Transactions {
+        let known = self.followers.transactions.get_or_insert_with(|| Transactions::from(from));
+        if from < known.from {
+            known.begin_at(from);
+        }
+        known
+    }
+
+    /// Reads on, in a topic that has transactions.
+    pub(in crate::topic) fn read_transactions(&mut self, turn: &mut Turn<'_>) {
+        let Some(known) = &mut self.followers.transactions else { return };
+        if known.reading.is_some() || known.failed.is_some() {
+            return;
+        }
+        let reader = *known.reader.get_or_insert_with(|| self.tokens.next(Owner::Transactions));
+        let limit = ReadLimit { max_entries: READ_ENTRIES, max_bytes: turn.env.config.dispatcher_max_read_bytes };
+        while known.reading.is_none() {
+            match self.ledger.read(reader, known.next, limit, turn.effects) {
+                Read::Ready(entries) => known.learn(&entries),
+                Read::Pending => known.reading = Some(self.ledger.at_or_after(known.next)),
+                Read::AtEnd => break,
+            }
+        }
+        let is_at_end = known.reading.is_none();
+        // Also on the way: who works off a backlog needs only the next marker.
+        if std::mem::take(&mut known.has_news) | (is_at_end && std::mem::take(&mut known.is_wanted)) {
+            for subscription in self.consuming.subscriptions.values_mut() {
+                self.dirty |= subscription.let_go_on();
+            }
+        }
+        if !is_at_end {
+            return;
+        }
+        known.buffer.caught_up();
+        known.buffer.trimmed(self.ledger.start().ledger.0);
+        let asking = std::mem::take(&mut known.asking);
+        // Now: an answer may have the log read anew, and half-way everything looks open.
+        self.abort_forsaken(turn);
+        for asking in asking {
+            match asking {
+                Asking::LastMessage { subscription, reply } => self.last_message_id(subscription, reply, turn),
+                Asking::Stats { about, reply } => self.buffer_stats(about, None, reply, turn),
+            }
+        }
+    }
+
+    /// Reads on. Whether that has come to the end of the log, or there is nothing to know.
+    pub(in crate::topic) fn knows_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
+        self.read_transactions(turn);
+        self.followers.transactions.as_ref().is_none_or(|known| known.reading.is_none() && known.failed.is_none())
+    }
+
+    /// The answer to a read that had to wait.
+    pub(in crate::topic) fn transactions_read(
+        &mut self,
+        from: Position,
+        result: Result<Vec<Entry>, ReadError>,
+        turn: &mut Turn<'_>,
+    ) {
+        let Some(known) = &mut self.followers.transactions else { return };
+        // Anything else was asked for before somebody came from further back.
+        if known.reading.take_if(|expected| *expected == from).is_none() {
+            return;
+        }
+        match result {
+            Ok(entries) => known.learn(&entries),
+            // Trimmed while it was read, with every message that it could have ended.
+            Err(_) if !self.ledger.contains(from) => {}
+            Err(error) => {
+                let (topic, why) = (&self.name, Chain(&error));
+                let Some(lost) = error.lost() else {
+                    tracing::warn!(%topic, position = %from, error = %why, "cannot find out which transactions are committed, trying again");
+                    known.failed.get_or_insert_default().failed(turn.now.monotonic_ms);
+                    return;
+                };
+                // What has no other end stays hidden.
+                tracing::error!(%topic, position = %from, error = %why, "an entry is lost that may have ended a transaction: messages of a transaction without any other end are held back");
+                known.has_gaps = true;
+                known.next = match lost {
+                    Lost::Entry => from.next_entry(),
+                    Lost::Ledger => Position::new(from.ledger.0 + 1, -1),
+                };
+            }
+        }
+        self.read_transactions(turn);
+    }
+
+    /// To be called once a second.
+    pub(in crate::topic) fn tick_transactions(&mut self, turn: &mut Turn<'_>) {
+        let now_ms = turn.now.monotonic_ms;
+        let Some(known) = &mut self.followers.transactions else { return };
+        known.failed.take_if(|backoff| backoff.is_due(now_ms));
+        if self.knows_transactions(turn)
+            && let Some(known) = &mut self.followers.transactions
+            && known.noted.is_some_and(|(_, at_ms)| now_ms >= at_ms + NOTE_MS)
+        {
+            let next = std::mem::take(&mut known.is_in_use).then_some(known.next);
+            let from = known.buffer.first_open().map(position_of).or(next);
+            self.note_open_from(from, turn);
+        }
+    }
+
+    fn note_open_from(&mut self, from: Option<Position>, turn: &mut Turn<'_>) {
+        let Some(known) = &mut self.followers.transactions else { return };
+        let before = std::mem::replace(&mut known.noted, from.map(|from| (from, turn.now.monotonic_ms)));
+        if before.map(|(before, _)| before) != from {
+            let change = (OPEN_FROM.to_owned(), from.map(|from| from.to_string()));
+            // Nobody waits for it.
+            self.change_properties(vec![change], oneshot::channel().0, turn);
+        }
+    }
+
+    /// These are the oldest transactions that their coordinators have.
+    pub(crate) fn end_transactions_before(&mut self, oldest: &Arc<[TxnId]>, turn: &mut Turn<'_>) {
+        if !self.is_staying() {
+            return;
+        }
+        self.followers.oldest_transactions = Some(oldest.clone());
+        for oldest in oldest.iter() {
+            self.release_acks_before(*oldest, turn.now);
+            if let Some(known) = &mut self.followers.transactions {
+                known.buffer.over_everywhere_below(oldest.coordinator, oldest.sequence);
+            }
+        }
+        self.read_transactions(turn);
+    }
+
+    fn first_open(&self) -> Option<Position> {
+        self.followers.transactions.as_ref()?.buffer.first_open().map(position_of)
+    }
+
+    /// Where those have to stop who want to see committed messages only, as far as that is known.
+    fn last_readable(&self) -> Position {
+        self.first_open().map_or_else(|| self.ledger.last_confirmed(), |first| self.ledger.preceding(first))
+    }
+
+    /// Consumers get nothing that lies behind it.
+    pub(in crate::topic) fn last_possible_message(&self) -> Position {
+        let Some(known) = &self.followers.transactions else { return self.ledger.last_confirmed() };
+        let unread = || self.ledger.preceding(self.ledger.at_or_after(known.from));
+        self.last_readable().min(known.last_seen.unwrap_or_else(unread))
+    }
+
+    /// The entries of a backlog that no open transaction holds back.
+    pub(in crate::topic) fn readable_backlog(&self, cursor: CursorId) -> u64 {
+        let all = self.ledger.backlog_entries(cursor);
+        // Half-way through the log transactions look open that are not. And a cursor may have been moved behind one that is.
+        let is_sure = self.followers.transactions.as_ref().is_some_and(|known| known.reading.is_none());
+        let first = self.first_open().filter(|first| is_sure && !self.ledger.is_acked(cursor, *first));
+        let hidden = first.zip(self.ledger.managed()).map_or(0, |(first, log)| log.entries_behind(first) + 1);
+        all.saturating_sub(hidden)
+    }
+
+    pub(in crate::topic) fn may_have_open_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
+        let is_in_use = self.followers.transactions.as_ref().is_some_and(|known| known.noted.is_some());
+        !self.knows_transactions(turn)
+            || self.first_open().is_some()
+            || is_in_use && !self.publishing.pending.is_empty()
+    }
+
+    pub(in crate::topic) fn transaction_counts(&self) -> Option<TransactionCounts> {
+        self.followers.transactions.as_ref().map(|known| TransactionCounts {
+            open: known.buffer.open().count() as u64,
+            committed: known.committed,
+            aborted: known.buffer.aborted().len() as u64,
+        })
+    }
+
+    pub(in crate::topic) fn buffer_stats(
+        &mut self,
+        about: Option<TxnId>,
+        from: Option<Position>,
+        reply: Reply<BufferStats>,
+        turn: &mut Turn<'_>,
+    ) {
+        if let Some(from) = from {
+            self.know_transactions_from(from);
+        }
+        if !self.knows_transactions(turn) {
+            return self.wait_for_transactions(Asking::Stats { about, reply }, turn);
+        }
+        let none = Buffer::default();
+        let buffer = self.followers.transactions.as_ref().map_or(&none, |known| &known.buffer);
+        drop(reply.send(Ok(BufferStats {
+            last_readable: self.last_readable(),
+            counts: self.transaction_counts().unwrap_or_default(),
+            over_below: buffer.over_below().clone(),
+            first_message: buffer.open().find(|(id, _)| Some(*id) == about).map(|(_, first)| position_of(first)),
+            is_aborted: about.is_some_and(|id| buffer.is_aborted(id)),
+        })));
+    }
+
+    /// Answers as soon as the log has been read to its end.
+    pub(in crate::topic) fn wait_for_transactions(&mut self, asking: Asking, turn: &mut Turn<'_>) {
+        if let Some(known) = &mut self.followers.transactions {
+            known.asking.push(asking);
+        }
+        self.read_transactions(turn);
+    }
+
+    /// Whether a message of a transaction may be stored: not if that has ended. Then its producer is told in its turn.
+    pub(in crate::topic) fn admits(&mut self, key: u64, publish: &Publish, turn: &mut Turn<'_>) -> bool {
+        let Some(Role::Message(id)) = role_of(&publish.payload) else { return true };
+        let why = if self.ledger.managed().is_none() {
+            format!("topic {} is non-persistent: it takes part in no transactions", self.name)
+        } else {
+            let end = self.ledger.last_confirmed().next_entry();
+            let known = self.followers.transactions.get_or_insert_with(|| Transactions::from(end));
+            known.is_in_use = true;
+            let mut oldest = self.followers.oldest_transactions.iter().flat_map(|all| all.iter());
+            if let Some(oldest) = oldest.find(|oldest| oldest.coordinator == id.coordinator) {
+                known.buffer.over_everywhere_below(oldest.coordinator, oldest.sequence);
+            }
+            let admitted = known.buffer.admit(id);
+            if known.noted.is_none() {
+                self.note_open_from(self.first_open().or(Some(end)), turn);
+            }
+            let Err(ended) = admitted else { return true };
+            ended.to_string()
+        };
+        self.refuse_publish(key, publish, &why, turn);
+        false
+    }
+
+    /// Ends a transaction here. Answers when that is durable. `oldest`: the oldest one that its coordinator still has.
+    pub(in crate::topic) fn end_transaction(
+        &mut self,
+        id: TxnId,
+        outcome: Outcome,
+        oldest: Option<u64>,
+        reply: Reply<()>,
+        turn: &mut Turn<'_>,
+    ) {
+        let end = self.ledger.last_confirmed().next_entry();
+        let known = self.followers.transactions.get_or_insert_with(|| Transactions::from(end));
+        match known.buffer.end(id, outcome, oldest) {
+            Ending::Write => {
+                known.ending.push((id, reply));
+                self.write_marker(id, outcome, turn);
+            }
+            Ending::Wait if known.markers.iter().any(|(_, other, _)| *other == id) => known.ending.push((id, reply)),
+            // The marker is durable, and may not have been read yet.
+            Ending::Wait | Ending::Done => drop(reply.send(Ok(()))),
+            Ending::Contradicts => {
+                let message = format!("transaction {id} has ended the other way in topic {}", self.name);
+                tracing::error!(topic = %self.name, %id, ?outcome, "a transaction that has ended is to end the other way: refused");
+                drop(reply.send(Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))));
+            }
+        }
+    }
+
+    fn write_marker(&mut self, id: TxnId, outcome: Outcome, turn: &mut Turn<'_>) {
+        let token = self.tokens.next(Owner::Transactions);
+        if let Some(known) = &mut self.followers.transactions {
+            known.markers.push((token, id, outcome));
+        }
+        let payload = marker(id, outcome, turn.now.unix_ms).into_bytes();
+        let entry = NewEntry { payload_crc: crc32c::crc32c(&payload), payload, messages: 1, token };
+        self.ledger.add(turn.now, entry, turn.effects);
+    }
+
+    /// A marker is durable, or nobody knows.
+    pub(in crate::topic) fn marker_written(&mut self, token: u64, result: Result<(), AddError>) {
+        let Some(known) = &mut self.followers.transactions else { return };
+        let Some(at) = known.markers.iter().position(|(other, ..)| *other == token) else { return };
+        let (_, id, outcome) = known.markers.swap_remove(at);
+        known.committed += u64::from(result.is_ok() && outcome == Outcome::Committed);
+        let result = result.or_else(|error| {
+            known.buffer.marker_failed(id);
+            let kind = match error {
+                AddError::Terminated if known.buffer.is_open(id) => BrokerErrorKind::NotAllowed,
+                // It has no message here, and will never have one.
+                AddError::Terminated => return Ok(()),
+                _ => BrokerErrorKind::Persistence,
+            };
+            Err(BrokerError::new(
+                kind,
+                format!("cannot end transaction {id} in topic {}: {}", self.name, Chain(&error)),
+            ))
+        });
+        for (_, reply) in known.ending.extract_if(.., |(other, _)| *other == id) {
+            drop(reply.send(result.clone()));
+        }
+    }
+
+    /// Their coordinator has them no more, and nobody else will end them.
+    fn abort_forsaken(&mut self, turn: &mut Turn<'_>) {
+        while self.is_staying()
+            && self.ledger.managed().is_some_and(|log| log.is_writable())
+            && let Some(known) = &mut self.followers.transactions
+            && !known.has_gaps
+            && let Some(id) = known.buffer.forsaken()
+            && known.buffer.end(id, Outcome::Aborted, None) == Ending::Write
+        {
+            tracing::warn!(topic = %self.name, %id, "aborting a transaction that its coordinator does not have any more");
+            self.write_marker(id, Outcome::Aborted, turn);
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Topics that nobody uses: deleted where the settings say so, or closed so that they take no memory.
+
+use std::time::Duration;
+
+use broker_types::{BrokerError, InactiveMode, InactiveTopics, is_system};
+use managed_ledger::{ManagedLedger, RetentionTime};
+use policies::InactiveTopicDeleteMode;
+use pulsar_proto::TopicName;
+use tokio::sync::oneshot;
+
+use super::{State, Topic, Turn};
+use crate::mailbox::CompactionStatus;
+
+/// Since when, by the monotonic clock; `None`: not at all.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Idleness {
+    unused_since_ms: Option<u64>,
+    inactive_since_ms: Option<u64>,
+}
+
+/// A topic that is being deleted because nobody uses it; what else there is of it goes afterwards.
+pub struct Retired {
+    pub topic: TopicName,
+    pub deleted: oneshot::Receiver<Result<(), BrokerError>>,
+}
+
+impl Topic {
+    /// To be called once a second.
+    pub(super) fn note_idleness(&mut self, turn: &Turn<'_>) {
+        let now_ms = turn.now.monotonic_ms;
+        let since = |since: Option<u64>, holds: bool| holds.then(|| since.unwrap_or(now_ms));
+        let is_unused = self.is_unused();
+        let policy = self.inactivity(turn);
+        let is_inactive = is_unused && policy.is_some_and(|policy| self.is_without_readers(policy.mode));
+        self.upkeep.idleness = Idleness {
+            unused_since_ms: since(self.upkeep.idleness.unused_since_ms, is_unused),
+            inactive_since_ms: since(self.upkeep.idleness.inactive_since_ms, is_inactive),
+        };
+    }
+
+    /// `None`: the topic stays.
+    fn inactivity(&self, turn: &Turn<'_>) -> Option<InactiveTopics> {
+        let broker = turn.env.config.inactive_topics?;
+        let policy = self.policies.inactive_topics;
+        policy.delete_while_inactive.then(|| InactiveTopics {
+            mode: match policy.inactive_topic_delete_mode {
+                InactiveTopicDeleteMode::DeleteWhenNoSubscriptions => InactiveMode::WithoutSubscriptions,
+                InactiveTopicDeleteMode::DeleteWhenSubscriptionsCaughtUp => InactiveMode::CaughtUp,
+            },
+            after: Duration::from_secs(u64::from(policy.max_inactive_duration_seconds)),
+            ..broker
+        })
+    }
+
+    /// Nobody is connected, and nothing is under way.
+    fn is_unused(&self) -> bool {
+        matches!(self.state, State::Open)
+            && self.publishing.producers.is_empty()
+            && self.consuming.consumers.is_empty()
+            && self.publishing.pending.is_empty()
+            && self.consuming.creating.is_empty()
+            && self.waiting.is_empty()
+            && self.looks.is_empty()
+            && self.property_changes.is_empty()
+            && self.publishing.access.is_free()
+            && self.followers.deduplication.as_ref().is_none_or(|one| !one.has_waiting())
+            && self.compaction_status() != CompactionStatus::Running
+    }
+
+    /// Nobody will come back for what is stored.
+    fn is_without_readers(&self, mode: InactiveMode) -> bool {
+        if self.compaction_cursor().is_some() {
+            // It is a table, whose readers acknowledge nothing.
+            return false;
+        }
+        match mode {
+            InactiveMode::WithoutSubscriptions => self.consuming.subscriptions.is_empty(),
+            InactiveMode::CaughtUp => self
+                .consuming
+                .subscriptions
+                .values()
+                .all(|subscription| self.ledger.backlog_entries(subscription.cursor) == 0),
+        }
+    }
+
+    /// Since when nobody has been using it, by the monotonic clock.
+    pub(crate) fn unused_since_ms(&self) -> Option<u64> {
+        self.upkeep.idleness.unused_since_ms
+    }
+
+    /// Deletes the topic if it has been inactive for long enough and nothing of it has to be retained.
+    pub(crate) fn delete_if_inactive(&mut self, turn: &mut Turn<'_>) {
+        let Some(policy) = self.inactivity(turn) else { return };
+        // Somebody may have come since the last second.
+        if is_system(&self.name) || !self.is_unused() || !self.is_without_readers(policy.mode) {
+            return;
+        }
+        let Some(since_ms) = self.upkeep.idleness.inactive_since_ms else { return };
+        let inactive_ms = u128::from(turn.now.monotonic_ms.saturating_sub(since_ms));
+        let retained = match self.ledger.managed().map(ManagedLedger::config) {
+            Some(config) => match config.retention.time {
+                RetentionTime::Unlimited => true,
+                RetentionTime::For(time) => inactive_ms < time.as_millis(),
+            },
+            None => false,
+        };
+        if retained || inactive_ms < policy.after.as_millis() {
+            return;
+        }
+        // When so many are being deleted already, this one has time until the next look.
+        let Ok(place) = turn.env.retired.try_reserve() else { return };
+        tracing::info!(topic = %self.name, "nobody uses the topic: deleting it");
+        let (reply, deleted) = oneshot::channel();
+        place.send(Retired { topic: self.name.clone(), deleted });
+        // Nobody waits for that.
+        let (closed, _) = oneshot::channel();
+        self.delete = Some(reply);
+        self.close(closed, turn);
+    }
+}

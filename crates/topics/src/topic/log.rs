@@ -1,0 +1,370 @@
+//! Where a topic's entries go: into a managed ledger, or only past those who can take them at once.
+//!
+//! The one place that knows both. A topic speaks to [`TopicLog`] in the words of a managed ledger; what only a durable log
+//! can do is reached by [`TopicLog::managed`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bookkeeper_proto::AddDone;
+use managed_ledger::{
+    Ack, CloseError, CursorId, CursorStats, Effect, Effects, Entry, Event, Kept, ManagedLedger, ManagedLedgerConfig,
+    NewCursor, NewEntry, Now, Position, Read, ReadError, ReadLimit, Scanned, Stats,
+};
+use pulsar_proto::entry_facts;
+
+pub(crate) enum TopicLog {
+    Managed(Box<ManagedLedger>),
+    Passing(Passing),
+}
+
+/// The log of a non-persistent topic: what came in the present turn of the shard, and nothing else.
+///
+/// Positions in here only order the entries; to clients every message of such a topic has the id 0:0.
+#[derive(Default)]
+pub(crate) struct Passing {
+    entries: Vec<Entry>,
+    /// In `entries`.
+    messages: u64,
+    /// Entry number of the first of `entries`.
+    first: i64,
+    last_cursor: u64,
+}
+
+/// What every message of a non-persistent topic is called.
+const PASSING_ID: Position = Position::new(0, 0);
+
+/// Room for so many entries is kept between turns.
+const KEPT_ENTRIES: usize = 1024;
+
+impl Passing {
+    /// Messages that came in this turn.
+    pub(super) fn messages(&self) -> u64 {
+        self.messages
+    }
+
+    fn end(&self) -> Position {
+        Position::new(0, self.first + self.entries.len() as i64)
+    }
+
+    /// The turn is over: what was not taken is gone.
+    pub(super) fn let_go(&mut self) {
+        self.first += self.entries.len() as i64;
+        self.entries.clear();
+        // A burst is not kept for ever.
+        self.entries.shrink_to(KEPT_ENTRIES);
+        self.messages = 0;
+    }
+
+    fn add(&mut self, entry: NewEntry, out: &mut Effects) {
+        let position = self.end();
+        self.messages += u64::from(entry.messages);
+        self.entries.push(Entry::new(position, entry.payload));
+        out.push(Effect::Added { token: entry.token, position: PASSING_ID, index: 0 });
+        out.push(Effect::NewEntries);
+    }
+
+    fn read(&self, from: Position, limit: ReadLimit) -> Read {
+        let skip = usize::try_from(from.max(Position::new(0, self.first)).entry.0 - self.first).unwrap_or(0);
+        let rest = self.entries.get(skip..).unwrap_or_default();
+        if rest.is_empty() {
+            return Read::AtEnd;
+        }
+        Read::Ready(rest.iter().take(limit.max_entries.max(1)).cloned().collect())
+    }
+}
+
+impl TopicLog {
+    /// What consumers are told instead of the positions of entries.
+    pub(super) fn shown_as(&self) -> Option<Position> {
+        match self {
+            TopicLog::Managed(_) => None,
+            TopicLog::Passing(_) => Some(PASSING_ID),
+        }
+    }
+
+    /// The durable log, if it is one.
+    pub(super) fn managed(&self) -> Option<&ManagedLedger> {
+        match self {
+            TopicLog::Managed(ledger) => Some(ledger),
+            TopicLog::Passing(_) => None,
+        }
+    }
+
+    pub(super) fn managed_mut(&mut self) -> Option<&mut ManagedLedger> {
+        match self {
+            TopicLog::Managed(ledger) => Some(ledger),
+            TopicLog::Passing(_) => None,
+        }
+    }
+
+    pub(super) fn add(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.add(now, entry, out),
+            TopicLog::Passing(passing) => passing.add(entry, out),
+        }
+    }
+
+    pub(super) fn read(&mut self, reader: u64, from: Position, limit: ReadLimit, out: &mut Effects) -> Read {
+        match self {
+            TopicLog::Managed(ledger) => ledger.read(reader, from, limit, out),
+            TopicLog::Passing(passing) => passing.read(from, limit),
+        }
+    }
+
+    /// Decides the entry's consumer on a Key_Shared subscription.
+    pub(super) fn key_hash(&mut self, entry: &Entry) -> u32 {
+        match self {
+            TopicLog::Managed(ledger) => ledger.key_hash(entry),
+            TopicLog::Passing(_) => entry_facts::key_hash(&entry.data),
+        }
+    }
+
+    pub(super) fn forget_reader(&mut self, reader: u64) {
+        if let TopicLog::Managed(ledger) = self {
+            ledger.forget_reader(reader);
+        }
+    }
+
+    /// A passing log has no events: it asks nobody for anything.
+    pub(super) fn on_event(&mut self, now: Now, event: Event, out: &mut Effects) {
+        if let TopicLog::Managed(ledger) = self {
+            ledger.on_event(now, event, out);
+        }
+    }
+
+    pub(super) fn appended(&mut self, now: Now, done: impl IntoIterator<Item = AddDone>, out: &mut Effects) {
+        if let TopicLog::Managed(ledger) = self {
+            ledger.appended(now, done, out);
+        }
+    }
+
+    pub(super) fn tick(&mut self, now: Now, out: &mut Effects) {
+        if let TopicLog::Managed(ledger) = self {
+            ledger.tick(now, out);
+        }
+    }
+
+    pub(super) fn close(&mut self, now: Now, token: u64, out: &mut Effects) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.close(now, token, out),
+            TopicLog::Passing(_) => out.push(Effect::Closed { token, result: Ok(()) }),
+        }
+    }
+
+    pub(super) fn set_config(&mut self, config: Arc<ManagedLedgerConfig>) {
+        if let TopicLog::Managed(ledger) = self {
+            ledger.set_config(config);
+        }
+    }
+
+    pub(super) fn has_cached(&self) -> bool {
+        self.managed().is_some_and(ManagedLedger::has_cached)
+    }
+
+    pub(super) fn expire_cache(&mut self) -> bool {
+        self.managed_mut().is_some_and(ManagedLedger::expire_cache)
+    }
+
+    pub(super) fn stats(&self) -> Stats {
+        self.managed().map(ManagedLedger::stats).unwrap_or_default()
+    }
+
+    pub(super) fn last_confirmed(&self) -> Position {
+        self.managed().map_or(Position::EARLIEST, ManagedLedger::last_confirmed)
+    }
+
+    // ---- cursors: a passing log has none, but names are given out for them
+
+    pub(super) fn create_cursor(&mut self, now: Now, new: NewCursor, token: u64, out: &mut Effects) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.create_cursor(now, new, token, out),
+            TopicLog::Passing(passing) => {
+                passing.last_cursor += 1;
+                out.push(Effect::CursorCreated { token, result: Ok(CursorId(passing.last_cursor)) });
+            }
+        }
+    }
+
+    pub(super) fn delete_cursor(&mut self, id: CursorId, token: u64, out: &mut Effects) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.delete_cursor(id, token, out),
+            TopicLog::Passing(_) => out.push(Effect::CursorDeleted { token, result: Ok(()) }),
+        }
+    }
+
+    pub(super) fn cursors(&self) -> Vec<(CursorId, String)> {
+        let owned = |(id, name): (CursorId, &str)| (id, name.to_owned());
+        self.managed().map(|ledger| ledger.cursors().map(owned).collect()).unwrap_or_default()
+    }
+
+    pub(super) fn cursor_properties(&self, id: CursorId) -> BTreeMap<String, String> {
+        self.managed().map(|ledger| ledger.cursor_properties(id)).unwrap_or_default()
+    }
+
+    pub(super) fn set_subscription_properties(
+        &mut self,
+        now: Now,
+        id: CursorId,
+        properties: &BTreeMap<String, String>,
+        token: u64,
+        out: &mut Effects,
+    ) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.set_subscription_properties(now, id, properties, token, out),
+            TopicLog::Passing(_) => out.push(Effect::AckDone { token, result: Ok(()) }),
+        }
+    }
+
+    /// What a passing log is told is confirmed at once and forgotten.
+    pub(super) fn ack(&mut self, now: Now, id: CursorId, ack: &Ack, token: Option<u64>, out: &mut Effects) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.ack(now, id, ack, token, out),
+            TopicLog::Passing(_) => out.extend(token.map(|token| Effect::AckDone { token, result: Ok(()) })),
+        }
+    }
+
+    /// As [`ManagedLedger::ack_between`].
+    pub(super) fn ack_between(&mut self, now: Now, id: CursorId, after: Position, before: Position, out: &mut Effects) {
+        if let TopicLog::Managed(ledger) = self {
+            ledger.ack_between(now, id, after, before, out);
+        }
+    }
+
+    /// As [`ManagedLedger::skip_lost`]; a passing log loses what nobody takes.
+    pub(super) fn skip_lost(
+        &mut self,
+        now: Now,
+        id: CursorId,
+        from: Position,
+        error: &ReadError,
+        out: &mut Effects,
+    ) -> Option<Position> {
+        self.managed_mut().and_then(|ledger| ledger.skip_lost(now, id, from, error, out))
+    }
+
+    /// Whether readers go on behind what this error says is lost.
+    pub(super) fn passes_over(&self, error: &ReadError) -> bool {
+        error.lost().is_some() && self.managed().is_some_and(|ledger| ledger.config().skips_lost_entries)
+    }
+
+    pub(super) fn is_acked(&self, id: CursorId, position: Position) -> bool {
+        self.managed().is_some_and(|ledger| ledger.is_acked(id, position))
+    }
+
+    pub(super) fn ack_set(&self, id: CursorId, position: Position) -> Option<&[i64]> {
+        self.managed().and_then(|ledger| ledger.ack_set(id, position))
+    }
+
+    pub(super) fn next_unacked(&self, id: CursorId, from: Position) -> Position {
+        match self {
+            TopicLog::Managed(ledger) => ledger.next_unacked(id, from),
+            TopicLog::Passing(_) => from,
+        }
+    }
+
+    pub(super) fn at_or_after(&self, position: Position) -> Position {
+        self.managed().map_or(position, |ledger| ledger.at_or_after(position))
+    }
+
+    pub(super) fn mark_delete(&self, id: CursorId) -> Option<Position> {
+        self.managed().and_then(|ledger| ledger.mark_delete(id))
+    }
+
+    pub(super) fn backlog_entries(&self, id: CursorId) -> u64 {
+        self.managed().map_or(0, |ledger| ledger.backlog_entries(id))
+    }
+
+    pub(super) fn cursor_stats(&self, id: CursorId, max_ranges: usize) -> Option<CursorStats> {
+        self.managed().and_then(|ledger| ledger.cursor_stats(id, max_ranges))
+    }
+
+    pub(super) fn nth_unacked(&self, id: CursorId, n: u64) -> Option<Position> {
+        self.managed().and_then(|ledger| ledger.nth_unacked(id, n))
+    }
+
+    pub(super) fn reset_cursor(
+        &mut self,
+        now: Now,
+        id: CursorId,
+        mark_delete: Position,
+        token: Option<u64>,
+        out: &mut Effects,
+    ) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.reset_cursor(now, id, mark_delete, token, out),
+            TopicLog::Passing(_) => out.extend(token.map(|token| Effect::AckDone { token, result: Ok(()) })),
+        }
+    }
+
+    // ---- looking back and ending: where nothing is kept, there is nothing to find, and it does not end
+
+    pub(super) fn contains(&self, position: Position) -> bool {
+        self.managed().is_some_and(|ledger| ledger.contains(position))
+    }
+
+    pub(super) fn nth(&self, n: u64) -> Option<Position> {
+        self.managed().and_then(|ledger| ledger.nth(n))
+    }
+
+    pub(super) fn find_published(&mut self, before_ms: u64, after: Position, token: u64, out: &mut Effects) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.find_published(before_ms, after, token, out),
+            TopicLog::Passing(_) => out.push(Effect::Found { token, result: Ok(None) }),
+        }
+    }
+
+    pub(super) fn scan(&mut self, id: CursorId, from: Position, max_entries: u64, token: u64, out: &mut Effects) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.scan(id, from, max_entries, token, out),
+            TopicLog::Passing(_) => out.push(Effect::Scanned { token, result: Ok(Scanned::default()) }),
+        }
+    }
+
+    pub(super) fn terminate(&mut self, now: Now, token: u64, out: &mut Effects) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.terminate(now, token, out),
+            TopicLog::Passing(_) => out.push(Effect::Terminated { token, result: Err(CloseError::Closed) }),
+        }
+    }
+
+    pub(super) fn order_trim(&mut self, now: Now, kept: Kept, token: u64, out: &mut Effects) {
+        match self {
+            TopicLog::Managed(ledger) => ledger.order_trim(now, kept, token, out),
+            TopicLog::Passing(_) => out.push(Effect::AckDone { token, result: Ok(()) }),
+        }
+    }
+
+    pub(super) fn terminated(&self) -> Option<Position> {
+        self.managed().and_then(ManagedLedger::terminated)
+    }
+
+    pub(super) fn start(&self) -> Position {
+        self.managed().map_or(Position::EARLIEST, ManagedLedger::start)
+    }
+
+    pub(super) fn preceding(&self, position: Position) -> Position {
+        self.managed().map_or(position, |ledger| ledger.preceding(position))
+    }
+
+    pub(super) fn property(&self, key: &str) -> Option<&str> {
+        self.managed().and_then(|ledger| ledger.property(key))
+    }
+
+    /// As [`ManagedLedger::change_properties`]; a passing log has nowhere to keep them, and says yes.
+    #[must_use]
+    pub(super) fn change_properties(
+        &mut self,
+        changes: &[(String, Option<String>)],
+        token: u64,
+        out: &mut Effects,
+    ) -> bool {
+        match self {
+            TopicLog::Managed(ledger) => ledger.change_properties(changes, token, out),
+            TopicLog::Passing(_) => {
+                out.push(Effect::AckDone { token, result: Ok(()) });
+                true
+            }
+        }
+    }
+}

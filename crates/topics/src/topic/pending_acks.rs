@@ -1,0 +1,621 @@
+//! Acknowledgements in transactions. [`PendingAcks`] decides, [`crate::ack_log`] keeps its records.
+//!
+//! A commit goes in three steps, each durable before the next: the record of the end, the subscription's cursor, the log's cursor.
+//! Without the last one the commit would be applied again after a crash, also to a subscription that somebody has moved back since.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::{Ack as CursorAck, CursorError, Now, Position};
+use tokio::sync::{mpsc, oneshot};
+use transactions::pending_acks::{Acks, Ending, Part, Record, Released};
+use transactions::{Outcome, PendingAcks, TxnId};
+
+use super::dispatch::count_unacked;
+use super::followers::transactions::{place, position_of};
+use super::owners::Owner;
+use super::subscriptions::{Waiting, refused};
+use super::{Topic, Turn};
+use crate::ack_log::{AckLog, News, Order};
+use crate::consuming::TransactionalAck;
+use crate::mailbox::Reply;
+use crate::outbound::AckReceipt;
+use crate::stats::{LogStats, MessageState, PendingAckStats};
+
+/// So many requests of one subscription may wait for its log; more are refused.
+const MAX_UNDER_WAY: usize = 200_000;
+
+/// What the open transactions of one subscription may have acknowledged, by [`Acks::bytes`]: half a million messages.
+const MAX_BYTES: usize = 128 << 20;
+
+/// Of a subscription that takes part in transactions.
+#[derive(Default)]
+pub(crate) struct Holds {
+    core: PendingAcks,
+    state: State,
+    /// Of acknowledgements that wait for the log to open.
+    waiting_bytes: usize,
+    /// Of those that are held: the sum, and by transaction.
+    held_bytes: usize,
+    bytes: BTreeMap<TxnId, usize>,
+    /// A move of the subscription that waits until it is known what is held.
+    reset: Option<Reset>,
+    /// `None`: no task has the log.
+    log: Option<mpsc::UnboundedSender<(Now, Order)>>,
+    /// On their way to the log, in order.
+    writing: VecDeque<Writing>,
+    /// Where those of each transaction lie, oldest first.
+    records: BTreeMap<TxnId, Vec<Position>>,
+    last_record: Option<Position>,
+    /// The end of a transaction that was kept only because it was the last record.
+    spared: Option<Position>,
+    /// `records` does not tell whose each entry is: some hold records of several transactions, or nobody knows whether they were
+    /// written. Until no transaction is left, the log is only cut at its beginning.
+    is_entangled: bool,
+    /// They wait for the end of a transaction.
+    ending: BTreeMap<TxnId, Vec<Reply<()>>>,
+    /// Commits in their last step, by token.
+    forgetting: BTreeMap<u64, TxnId>,
+    /// They wait for the log to be deleted.
+    deleting: Vec<Reply<()>>,
+    /// When the reading of the log began and ended, in Unix milliseconds.
+    recovered_ms: (u64, u64),
+    committed: u64,
+    aborted: u64,
+}
+
+#[derive(Default)]
+enum State {
+    #[default]
+    NoLog,
+    /// Nothing is held, and these wait.
+    Creating(Vec<Request>),
+    /// Nobody knows what is held, so nothing is sent; these wait.
+    Reading(Vec<Request>),
+    /// The same, and requests are refused.
+    Unreadable(BrokerError),
+    Open,
+}
+
+enum Request {
+    Ack { id: TxnId, acks: Acks, receipt: Option<AckReceipt> },
+    End { id: TxnId, outcome: Outcome, oldest: Option<u64>, reply: Reply<()> },
+}
+
+/// What [`Topic::reset`] is called with.
+pub(super) struct Reset {
+    pub(super) position: Position,
+    pub(super) ack_set: Option<Box<[i64]>>,
+    pub(super) reply: Reply<()>,
+}
+
+enum Writing {
+    Ack(TxnId, Option<AckReceipt>),
+    /// The last record of an end has the outcome.
+    End(TxnId, Option<Outcome>),
+}
+
+/// What consumers may get of an entry.
+pub(super) enum Free {
+    All,
+    /// The messages whose bits are set.
+    Some(Box<[i64]>),
+    Nothing,
+    /// Nor of what follows: a cumulative acknowledgement of that would take this entry along, whatever becomes of its transaction.
+    NotYet,
+}
+
+impl Holds {
+    /// `unacked`: what the cursor has left of a batch.
+    pub(super) fn free(&self, position: Position, unacked: Option<&[i64]>) -> Free {
+        let is_covered = self.core.cumulative().is_some_and(|(_, through, _)| place(position) <= through);
+        if is_covered || matches!(self.state, State::Reading(_) | State::Unreadable(_)) {
+            return Free::NotYet;
+        }
+        let Some(held) = self.core.held(place(position)) else { return Free::All };
+        let left: Box<[i64]> = match unacked {
+            Some(unacked) => held.remaining().iter().zip(unacked).map(|(one, other)| one & other).collect(),
+            None => held.remaining().into(),
+        };
+        if count_unacked(&left) == 0 { Free::Nothing } else { Free::Some(left) }
+    }
+
+    /// Whether a commit may yet acknowledge everything up to some entry.
+    pub(super) fn may_be_cumulative(&self) -> bool {
+        self.core.cumulative().is_some() || !matches!(self.state, State::NoLog | State::Open)
+    }
+
+    /// Where a move of the subscription can wait while the log is read.
+    pub(super) fn place_for_reset(&mut self) -> Option<&mut Option<Reset>> {
+        (matches!(self.state, State::Reading(_)) && self.reset.is_none()).then_some(&mut self.reset)
+    }
+
+    fn count(&mut self, record: &Record) {
+        if let Record::Ack { id, acks } = record {
+            let bytes = acks.bytes();
+            self.held_bytes += bytes;
+            *self.bytes.entry(*id).or_default() += bytes;
+        }
+    }
+
+    /// How many transactions were committed and aborted since the topic was opened.
+    pub(super) fn ends(&self) -> (u64, u64) {
+        (self.committed, self.aborted)
+    }
+
+    fn order(&self, now: Now, order: Order) {
+        if let Some(log) = &self.log {
+            // A task that has ended has said so.
+            let _ = log.send((now, order));
+        }
+    }
+
+    fn write_end(&mut self, id: TxnId, outcome: Outcome, records: Vec<Record>, now: Now) {
+        let count = records.len();
+        for (index, record) in records.into_iter().enumerate() {
+            self.writing.push_back(Writing::End(id, (index + 1 == count).then_some(outcome)));
+            self.order(now, Order::Write(record));
+        }
+    }
+
+    fn abort_forsaken(&mut self, now: Now) {
+        while let Some(id) = self.core.forsaken()
+            && let Ending::Write(records) = self.core.end(id, Outcome::Aborted, None)
+        {
+            self.write_end(id, Outcome::Aborted, records, now);
+        }
+    }
+
+    /// The transaction is over, and its records may go.
+    fn forget(&mut self, id: TxnId, token: Option<u64>, now: Now) {
+        self.held_bytes -= self.bytes.remove(&id).unwrap_or(0);
+        let mut records = self.records.remove(&id).filter(|_| !self.is_entangled).unwrap_or_default();
+        // A broker of the original that reads the log waits for its last entry, also if that is forgotten. An end alone does nothing.
+        records.extend(self.spared.take());
+        records.sort_unstable();
+        self.spared = records.pop_if(|position| Some(*position) == self.last_record);
+        let through = match self.core.first_needed_record() {
+            Some(first) => Position::new(first.ledger, first.entry - 1),
+            None => self.last_record.unwrap_or(Position::EARLIEST),
+        };
+        self.is_entangled &= !self.core.is_empty();
+        self.order(now, Order::Forget { records, through, token });
+    }
+
+    fn answer_end(&mut self, id: TxnId, result: &Result<(), BrokerError>) {
+        for reply in self.ending.remove(&id).unwrap_or_default() {
+            drop(reply.send(result.clone()));
+        }
+    }
+
+    /// Returns who waited for the state before.
+    fn change_to(&mut self, state: State) -> Vec<Request> {
+        self.waiting_bytes = 0;
+        match std::mem::replace(&mut self.state, state) {
+            State::Creating(waiting) | State::Reading(waiting) => waiting,
+            State::NoLog | State::Unreadable(_) | State::Open => Vec::new(),
+        }
+    }
+}
+
+impl Request {
+    fn refuse(self, error: BrokerError, turn: &mut Turn<'_>) {
+        match self {
+            Request::Ack { receipt, .. } => answer(receipt, Err(error), turn),
+            Request::End { reply, .. } => drop(reply.send(Err(error))),
+        }
+    }
+}
+
+fn answer(receipt: Option<AckReceipt>, result: Result<(), BrokerError>, turn: &mut Turn<'_>) {
+    let error = result.err().map(|error| (error.kind, error.message.into()));
+    if let Some((outbox, answer)) = receipt.and_then(|receipt| receipt.answer(error)) {
+        turn.out.say(&outbox, answer);
+    }
+}
+
+impl Topic {
+    fn holds(&mut self, name: &str) -> Option<&mut Holds> {
+        self.consuming.subscriptions.get_mut(name)?.holds.as_deref_mut()
+    }
+
+    fn all_holds(&mut self) -> impl Iterator<Item = &mut Holds> {
+        self.consuming.subscriptions.values_mut().filter_map(|subscription| subscription.holds.as_deref_mut())
+    }
+
+    /// The subscription has a log from before. To be called before anybody joins it.
+    pub(crate) fn read_ack_log(&mut self, name: &str, turn: &mut Turn<'_>) {
+        self.open_ack_log(name, State::Reading(Vec::new()), turn.now);
+    }
+
+    fn open_ack_log(&mut self, name: &str, state: State, now: Now) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        let Some(ledger) = self.ledger.managed() else { return };
+        let (log, orders) = mpsc::unbounded_channel();
+        self.new_ack_logs.push(AckLog {
+            topic: self.name.clone(),
+            subscription: subscription.name.clone(),
+            config: ledger.config().clone(),
+            exists: matches!(state, State::Reading(_)),
+            now,
+            orders,
+        });
+        let holds = subscription.holds.get_or_insert_default();
+        (holds.log, holds.state, holds.recovered_ms) = (Some(log), state, (now.unix_ms, 0));
+    }
+
+    pub(super) fn ack_in_transaction(
+        &mut self,
+        name: &Arc<str>,
+        ack: TransactionalAck,
+        receipt: Option<AckReceipt>,
+        turn: &mut Turn<'_>,
+    ) {
+        let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
+        let TransactionalAck { id, acks } = ack;
+        let last = match &acks {
+            Acks::Individual(all) => all.iter().map(|(position, _)| *position).max(),
+            Acks::Cumulative(position, _) => Some(*position),
+        };
+        let why = match last {
+            None => return answer(receipt, Ok(()), turn),
+            Some(_) if !subscription.durable => "it is not durable".to_owned(),
+            Some(_) if subscription.is_shared() && matches!(acks, Acks::Cumulative(..)) => {
+                "its messages are acknowledged one by one".to_owned()
+            }
+            Some(last) if position_of(last) > self.ledger.last_confirmed() => format!("there is no message {last}"),
+            Some(_) => return self.ask_holds(name, Request::Ack { id, acks, receipt }, turn),
+        };
+        let message = format!("cannot acknowledge in transaction {id} on subscription {name}: {why}");
+        answer(receipt, refused(BrokerErrorKind::NotAllowed, message), turn);
+    }
+
+    /// Answers when the end is durable. `oldest`: the oldest transaction that its coordinator still has.
+    pub(super) fn end_on_subscription(
+        &mut self,
+        name: &Arc<str>,
+        id: TxnId,
+        outcome: Outcome,
+        oldest: Option<u64>,
+        reply: Reply<()>,
+        turn: &mut Turn<'_>,
+    ) {
+        self.ask_holds(name, Request::End { id, outcome, oldest, reply }, turn);
+    }
+
+    fn ask_holds(&mut self, name: &Arc<str>, request: Request, turn: &mut Turn<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        if subscription.deleting {
+            let message = format!("Subscription {name} is being deleted");
+            return request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message), turn);
+        }
+        let holds = subscription.holds.get_or_insert_default();
+        let bytes = if let Request::Ack { acks, .. } = &request { acks.bytes() } else { 0 };
+        match (&mut holds.state, request) {
+            (_, request @ Request::Ack { .. }) if holds.waiting_bytes + holds.held_bytes + bytes > MAX_BYTES => {
+                let message = format!("open transactions hold all that they may on subscription {name}: end some");
+                request.refuse(BrokerError::new(BrokerErrorKind::TooManyRequests, message), turn);
+            }
+            (State::NoLog, request @ Request::Ack { .. }) => {
+                holds.waiting_bytes += bytes;
+                self.open_ack_log(name, State::Creating(vec![request]), turn.now);
+            }
+            (State::Creating(waiting) | State::Reading(waiting), request) if waiting.len() < MAX_UNDER_WAY => {
+                holds.waiting_bytes += bytes;
+                waiting.push(request);
+            }
+            (State::Unreadable(error), request) => request.refuse(error.clone(), turn),
+            (State::Open, Request::Ack { id, acks, receipt }) if holds.writing.len() < MAX_UNDER_WAY => {
+                self.hold(name, id, acks, receipt, turn);
+            }
+            (State::NoLog | State::Open, Request::End { id, outcome, oldest, reply }) => {
+                match holds.core.end(id, outcome, oldest) {
+                    Ending::Done if !holds.ending.contains_key(&id) => drop(reply.send(Ok(()))),
+                    Ending::Done | Ending::Wait => holds.ending.entry(id).or_default().push(reply),
+                    Ending::Write(records) => {
+                        holds.ending.entry(id).or_default().push(reply);
+                        holds.write_end(id, outcome, records, turn.now);
+                    }
+                    Ending::Contradicts => {
+                        let message = format!("transaction {id} ends the other way on subscription {name}");
+                        drop(reply.send(refused(BrokerErrorKind::NotAllowed, message)));
+                    }
+                }
+                holds.abort_forsaken(turn.now);
+            }
+            (State::Creating(_) | State::Reading(_) | State::Open, request) => {
+                let message = format!("{MAX_UNDER_WAY} acknowledgements on subscription {name} wait to be stored");
+                request.refuse(BrokerError::new(BrokerErrorKind::TooManyRequests, message), turn);
+            }
+        }
+    }
+
+    fn hold(&mut self, name: &str, id: TxnId, acks: Acks, receipt: Option<AckReceipt>, turn: &mut Turn<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        let (cursor, ledger) = (subscription.cursor, &self.ledger);
+        let Some(holds) = &mut subscription.holds else { return };
+        let acked = |at| match position_of(at) {
+            position if ledger.is_acked(cursor, position) || !ledger.contains(position) => Some(Part::Whole),
+            // A cursor keeps no size: whatever is not left is acknowledged.
+            position => Part::acknowledged(u32::MAX, ledger.ack_set(cursor, position)?),
+        };
+        let record = match holds.core.acknowledge(id, acks, acked) {
+            Ok(record) => record,
+            Err(conflict) => {
+                return answer(receipt, refused(BrokerErrorKind::TransactionConflict, conflict.to_string()), turn);
+            }
+        };
+        let mut left = Vec::new();
+        if let Record::Ack { acks: Acks::Individual(all), .. } = &record {
+            for position in all.iter().map(|(at, _)| position_of(*at)) {
+                match holds.free(position, ledger.ack_set(cursor, position)) {
+                    Free::Some(words) => left.push((position, count_unacked(&words))),
+                    Free::Nothing => left.push((position, 0)),
+                    Free::All | Free::NotYet => {}
+                }
+            }
+        }
+        holds.count(&record);
+        holds.writing.push_back(Writing::Ack(id, receipt));
+        holds.order(turn.now, Order::Write(record));
+        for (position, remaining) in left {
+            self.dirty |= subscription.held_but(position, remaining);
+        }
+    }
+
+    pub(crate) fn ack_log_news(&mut self, name: &Arc<str>, news: News, turn: &mut Turn<'_>) {
+        let Some(holds) = self.holds(name) else { return };
+        match news {
+            News::Opened(entries) => self.replay_acks(name, entries, turn),
+            News::CannotOpen(error) => {
+                let is_new = matches!(holds.state, State::Creating(_));
+                let state = if is_new { State::NoLog } else { State::Unreadable(error.clone()) };
+                holds.change_to(state).into_iter().for_each(|request| request.refuse(error.clone(), turn));
+                if let Some(reset) = holds.reset.take() {
+                    drop(reset.reply.send(Err(error)));
+                }
+            }
+            News::Written(result) => self.record_written(name, result, turn),
+            News::Forgotten(token, result) => {
+                if let Some(id) = holds.forgetting.remove(&token) {
+                    holds.answer_end(id, &result);
+                }
+            }
+            News::Fenced => {
+                tracing::warn!(topic = %self.name, subscription = %name, "somebody else has opened the log of pending acknowledgements: closing the topic");
+                self.close(oneshot::channel().0, turn);
+            }
+            News::Ended => {
+                holds.log = None;
+                let deleting = std::mem::take(&mut holds.deleting);
+                if !deleting.is_empty() {
+                    self.remove_subscription(name);
+                }
+                deleting.into_iter().for_each(|reply| drop(reply.send(Ok(()))));
+                self.after_publish(turn);
+            }
+        }
+    }
+
+    fn replay_acks(&mut self, name: &Arc<str>, entries: Vec<(Position, Vec<Record>)>, turn: &mut Turn<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        self.dirty |= subscription.let_go_on();
+        let Some(holds) = &mut subscription.holds else { return };
+        let mut committed = Vec::new();
+        for (position, records) in entries {
+            holds.last_record = Some(position);
+            holds.is_entangled |= records.len() > 1;
+            for record in records {
+                let (Record::Ack { id, .. } | Record::End { id, .. }) = record;
+                holds.records.entry(id).or_default().push(position);
+                holds.count(&record);
+                let released = holds.core.replay(record, place(position));
+                if released != Released::default() {
+                    committed.push((id, released));
+                }
+            }
+        }
+        let over: Vec<TxnId> = holds.records.keys().copied().filter(|id| !holds.core.knows(*id)).collect();
+        over.into_iter().for_each(|id| holds.forget(id, None, turn.now));
+        holds.recovered_ms.1 = turn.now.unix_ms;
+        let (waiting, reset) = (holds.change_to(State::Open), holds.reset.take());
+        committed.into_iter().for_each(|(id, released)| self.commit_acks(name, id, released, turn));
+        waiting.into_iter().for_each(|request| self.ask_holds(name, request, turn));
+        if let Some(Reset { position, ack_set, reply }) = reset.filter(|_| self.is_staying()) {
+            self.reset(name, position, ack_set, reply, turn);
+        }
+    }
+
+    fn record_written(&mut self, name: &Arc<str>, result: Result<Position, BrokerError>, turn: &mut Turn<'_>) {
+        let Some(holds) = self.holds(name) else { return };
+        let writing = holds.writing.pop_front().expect("only what was handed over is answered");
+        let (Writing::Ack(id, _) | Writing::End(id, _)) = writing;
+        match result {
+            Ok(position) => {
+                holds.last_record = Some(position);
+                holds.records.entry(id).or_default().push(position);
+                holds.core.recorded(id, place(position));
+            }
+            Err(_) => holds.is_entangled = true,
+        }
+        match (writing, result.map(drop)) {
+            (Writing::Ack(_, receipt), result) => answer(receipt, result, turn),
+            // Its fate is that of the next one.
+            (Writing::End(_, None), _) => {}
+            (Writing::End(_, Some(_)), failed @ Err(_)) => {
+                holds.core.end_failed(id);
+                holds.answer_end(id, &failed);
+            }
+            (Writing::End(_, Some(Outcome::Committed)), Ok(())) => {
+                holds.committed += 1;
+                let released = holds.core.ended(id, Outcome::Committed);
+                self.commit_acks(name, id, released, turn);
+            }
+            (Writing::End(_, Some(Outcome::Aborted)), Ok(())) => {
+                holds.aborted += 1;
+                let released = holds.core.ended(id, Outcome::Aborted);
+                holds.forget(id, None, turn.now);
+                holds.answer_end(id, &Ok(()));
+                self.abort_acks(name, &released);
+            }
+        }
+    }
+
+    /// What was acknowledged cumulatively its consumer has to ask for again: only he can throw away what he has got since.
+    fn abort_acks(&mut self, name: &str, released: &Released) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        released.individual.iter().for_each(|(at, _)| subscription.send_again(position_of(*at)));
+        subscription.let_go_on();
+        self.dirty = true;
+    }
+
+    /// Parts of batches count whether or not the broker keeps them otherwise: the rest of the batch must come without them.
+    fn commit_acks(&mut self, name: &Arc<str>, id: TxnId, released: Released, turn: &mut Turn<'_>) {
+        let token = self.token(Waiting::Commit { name: name.clone(), id });
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        let (cursor, now_ms) = (subscription.cursor, turn.now.unix_ms);
+        let before = self.ledger.mark_delete(cursor);
+        let key = subscription.active_consumer().map(|consumer| consumer.key);
+        for (at, part) in released.individual {
+            let position = position_of(at);
+            let ack = CursorAck::Individual { position, remaining: part.remaining() };
+            self.ledger.ack(turn.now, cursor, &ack, None, turn.effects);
+            let left = self.ledger.ack_set(cursor, position).map_or(0, count_unacked);
+            subscription.acked(key.unwrap_or_default(), position, left, now_ms);
+            if let Some(key) = key {
+                subscription.count_acks(key, 1);
+            }
+            if left == 0 {
+                subscription.forget_withheld(position);
+            }
+        }
+        // The receipt covers those before it, also where this one changes nothing.
+        let (position, remaining) = match released.cumulative {
+            Some((at, part)) => (position_of(at), part.remaining()),
+            None => (Position::EARLIEST, Vec::new()),
+        };
+        self.ledger.ack(turn.now, cursor, &CursorAck::Cumulative { position, remaining }, Some(token), turn.effects);
+        if let Some(mark_delete) = self.ledger.mark_delete(cursor).filter(|now| Some(*now) != before) {
+            subscription.counters.last_advanced_ms = now_ms;
+            if position != Position::EARLIEST {
+                subscription.acked_up_to(mark_delete, now_ms);
+            }
+        }
+        subscription.let_go_on();
+        self.dirty = true;
+    }
+
+    /// The subscription's cursor has what the transaction acknowledged, durably; or nobody knows.
+    pub(super) fn acks_committed(
+        &mut self,
+        name: &str,
+        id: TxnId,
+        result: Result<(), CursorError>,
+        turn: &mut Turn<'_>,
+    ) {
+        let token = self.tokens.next(Owner::Requests);
+        let Some(holds) = self.holds(name) else { return };
+        if result.is_err() {
+            // The records are there for whoever opens the topic next.
+            return self.close(oneshot::channel().0, turn);
+        }
+        holds.core.applied(id);
+        holds.forgetting.insert(token, id);
+        holds.forget(id, Some(token), turn.now);
+    }
+
+    /// Every transaction of that coordinator before this one is over everywhere.
+    pub(super) fn release_acks_before(&mut self, oldest: TxnId, now: Now) {
+        for holds in self.all_holds() {
+            holds.core.over_everywhere_below(oldest.coordinator, oldest.sequence);
+            holds.abort_forsaken(now);
+        }
+    }
+
+    /// To be called once a second.
+    pub(super) fn tick_ack_logs(&mut self, now: Now) {
+        self.all_holds().for_each(|holds| holds.order(now, Order::Tick));
+    }
+
+    pub(super) fn close_ack_logs(&mut self, now: Now) {
+        self.all_holds().for_each(|holds| holds.order(now, Order::Close));
+    }
+
+    /// Their tasks end where they are: the logs are recovered when they are opened.
+    pub(super) fn give_up_ack_logs(&mut self) {
+        self.all_holds().for_each(|holds| holds.log = None);
+    }
+
+    pub(super) fn has_open_ack_logs(&self) -> bool {
+        let mut all = self.consuming.subscriptions.values().filter_map(|subscription| subscription.holds.as_ref());
+        all.any(|holds| holds.log.is_some())
+    }
+
+    /// Subscriptions whose logs go with the topic.
+    pub(crate) fn ack_logs(&self) -> Vec<Arc<str>> {
+        let all = self.consuming.subscriptions.values().filter(|subscription| subscription.holds.is_some());
+        all.map(|subscription| subscription.name.clone()).collect()
+    }
+
+    /// The cursor is gone. The subscription keeps its name until its log is gone, too, so that no new one comes upon that.
+    pub(super) fn remove_with_ack_log(&mut self, name: &Arc<str>, reply: Reply<()>, now: Now) {
+        if let Some(holds) = self.holds(name).filter(|holds| holds.log.is_some()) {
+            holds.deleting.push(reply);
+            return holds.order(now, Order::Delete);
+        }
+        self.remove_subscription(name);
+        drop(reply.send(Ok(())));
+    }
+
+    pub(super) fn pending_ack_stats(&mut self, name: &str) -> PendingAckStats {
+        let none = Holds::default();
+        let holds = self.holds(name).map_or(&none, |holds| holds);
+        PendingAckStats {
+            state: match holds.state {
+                State::NoLog => "None",
+                State::Creating(_) | State::Reading(_) => "Initializing",
+                State::Unreadable(_) => "Error",
+                State::Open => "Ready",
+            },
+            open: holds.core.len() as u64,
+            cumulative: holds.core.cumulative().map(|(id, through, _)| (id, position_of(through))),
+            over_below: holds.core.over_below().clone(),
+            recovered_ms: holds.recovered_ms,
+        }
+    }
+
+    pub(super) fn ack_log_stats(&mut self, name: &str, reply: Reply<LogStats>, now: Now) {
+        match self.holds(name).filter(|holds| holds.log.is_some()) {
+            Some(holds) => holds.order(now, Order::Stats(reply)),
+            None => {
+                let message = format!("no transaction has acknowledged anything on subscription {name}");
+                drop(reply.send(refused(BrokerErrorKind::NotFound, message)));
+            }
+        }
+    }
+
+    /// Of an entry, or of one message of a batch.
+    pub(super) fn message_state(&self, name: &str, position: Position, index: Option<u32>) -> MessageState {
+        let Some(subscription) = self.consuming.subscriptions.get(name) else { return MessageState::InvalidPosition };
+        let Some(holds) = subscription.holds.as_ref().filter(|holds| matches!(holds.state, State::Open)) else {
+            return MessageState::PendingAckNotReady;
+        };
+        if self.ledger.mark_delete(subscription.cursor).is_some_and(|mark_delete| position <= mark_delete) {
+            return MessageState::MarkDelete;
+        }
+        let at = place(position);
+        let is_meant = |part: &Part| index.is_none_or(|index| part.contains(index));
+        let held = holds.core.held(at);
+        let is_beyond = held.as_ref().and_then(Part::batch).zip(index).is_some_and(|(batch, index)| index >= batch);
+        let is_covered =
+            holds.core.cumulative().is_some_and(|(_, through, part)| at < through || at == through && is_meant(part));
+        if is_beyond || !self.ledger.contains(position) {
+            MessageState::InvalidPosition
+        } else if is_covered || held.as_ref().is_some_and(is_meant) {
+            MessageState::PendingAck
+        } else {
+            MessageState::NotInPendingAck
+        }
+    }
+}

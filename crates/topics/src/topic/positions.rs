@@ -1,0 +1,238 @@
+//! Where a subscription stands: acknowledging, seeking, skipping.
+
+use std::sync::Arc;
+
+use broker_types::BrokerErrorKind;
+use managed_ledger::{Ack as CursorAck, CursorError, Position};
+
+use super::dispatch::count_unacked;
+use super::looks::{Find, no_subscription};
+use super::owners::Owner;
+use super::pending_acks::Reset;
+use super::subscriptions::{Waiting, cursor_error, refused};
+use super::{Topic, Turn};
+use crate::consuming::{Ack, AckId, SeekTo};
+use crate::mailbox::Reply;
+use crate::outbound::{AckReceipt, Comeback};
+
+impl Topic {
+    pub(super) fn ack(
+        &mut self,
+        key: u64,
+        name: &Arc<str>,
+        ack: &Ack,
+        receipt: Option<AckReceipt>,
+        turn: &mut Turn<'_>,
+    ) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        let end = self.ledger.last_confirmed();
+        let by_index = turn.env.config.ack_at_batch_index_level;
+        // What was never sent cannot be acknowledged, and part of a batch only where that is switched on.
+        let was_sent = |id: &AckId| {
+            let partial = id.ack_set.as_ref().is_some_and(|words| words.iter().any(|word| *word != 0));
+            id.position <= end && (by_index || !partial)
+        };
+        let token = receipt.map(|receipt| {
+            let token = self.tokens.next(Owner::Requests);
+            self.waiting.insert(token, Waiting::Ack(receipt));
+            token
+        });
+        let now_ms = turn.now.unix_ms;
+        let before = self.ledger.mark_delete(subscription.cursor);
+        let mut handed_over = false;
+        match ack {
+            Ack::Individual(ids) => {
+                let is_entry = |id: &&AckId| id.position.entry.0 >= 0 && was_sent(id);
+                let mut ids = ids.as_slice().iter().filter(is_entry).peekable();
+                while let Some(id) = ids.next() {
+                    let remaining = id.ack_set.as_deref().unwrap_or_default().to_vec();
+                    let ack = CursorAck::Individual { position: id.position, remaining };
+                    // Each covers those before it, so the last one's word is enough.
+                    let token = token.filter(|_| ids.peek().is_none());
+                    handed_over |= token.is_some();
+                    self.ledger.ack(turn.now, subscription.cursor, &ack, token, turn.effects);
+                    let left = match self.ledger.ack_set(subscription.cursor, id.position) {
+                        Some(words) => count_unacked(words),
+                        None => 0,
+                    };
+                    self.dirty |= subscription.acked(key, id.position, left, now_ms);
+                    if !subscription.is_shared() {
+                        subscription.count_acks(key, 1);
+                    }
+                }
+            }
+            // Entry -1: clients that have had a part of a ledger's first batch mean everything before the ledger.
+            Ack::Cumulative(id) if was_sent(id) && !subscription.is_shared() => {
+                let remaining = id.ack_set.as_deref().unwrap_or_default().to_vec();
+                let ack = CursorAck::Cumulative { position: id.position, remaining };
+                handed_over = token.is_some();
+                self.ledger.ack(turn.now, subscription.cursor, &ack, token, turn.effects);
+                subscription.acked_up_to(id.position, now_ms);
+                subscription.count_acks(key, 1);
+            }
+            Ack::Cumulative(_) => {
+                tracing::debug!(topic = %self.name, subscription = %name, "cumulative acknowledgement ignored");
+            }
+        }
+        if self.ledger.mark_delete(subscription.cursor) != before {
+            subscription.counters.last_advanced_ms = now_ms;
+        }
+        // The last acknowledgement may be what a consumer of an ended topic waits for.
+        self.dirty |= self.ledger.terminated().is_some();
+        if let Some(token) = token.filter(|_| !handed_over) {
+            self.ack_done(token, Ok(()), turn);
+        }
+    }
+
+    pub(super) fn ack_done(&mut self, token: u64, result: Result<(), CursorError>, turn: &mut Turn<'_>) {
+        match self.waiting.remove(&token) {
+            Some(Waiting::Ack(receipt)) => {
+                let error = result.err().map(|error| {
+                    let error = cursor_error(&error);
+                    (error.kind, error.message.into())
+                });
+                // Its consumer may be gone.
+                if let Some((outbox, answer)) = receipt.answer(error) {
+                    turn.out.say(&outbox, answer);
+                }
+            }
+            Some(Waiting::Commit { name, id }) => self.acks_committed(&name, id, result, turn),
+            Some(Waiting::Epoch) => {
+                self.epoch_stored(token, result.map_err(|error| cursor_error(&error)), turn);
+            }
+            Some(Waiting::Moved { reply }) => drop(reply.send(result.map_err(|error| cursor_error(&error)))),
+            Some(Waiting::Reset { name, reply }) => {
+                self.end_reset(&name);
+                // First the answer: what its consumer held before, the client throws away then.
+                drop(reply.send(result.map_err(|error| cursor_error(&error))));
+                self.let_return(&name, turn);
+            }
+            Some(Waiting::Join { request, reply }) => self.joined_at(request, reply, result, turn),
+            Some(Waiting::Properties { reply }) => {
+                drop(reply.send(result.map_err(|error| cursor_error(&error))));
+                self.store_properties(turn);
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    pub(super) fn seek(&mut self, name: &Arc<str>, to: SeekTo, reply: Reply<()>, turn: &mut Turn<'_>) {
+        match to {
+            SeekTo::Position { position, ack_set } => self.reset(name, position, ack_set, reply, turn),
+            SeekTo::PublishTime(time_ms) => {
+                let token = self.token(Waiting::Find(Find::Seek { name: name.clone(), reply }));
+                self.ledger.find_published(time_ms, Position::EARLIEST, token, turn.effects);
+            }
+        }
+    }
+
+    /// Makes the first entry at or after `position` the next one, for consumers that come anew: those that are there are
+    /// closed. `ack_set`: of a batch there, the messages still to be dispatched.
+    pub(super) fn reset(
+        &mut self,
+        name: &Arc<str>,
+        position: Position,
+        ack_set: Option<Box<[i64]>>,
+        reply: Reply<()>,
+        turn: &mut Turn<'_>,
+    ) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else {
+            return drop(reply.send(Err(no_subscription(name, self.name.as_str()))));
+        };
+        if subscription.resetting {
+            return drop(reply.send(refused(BrokerErrorKind::ConsumerBusy, "Failed to fence subscription")));
+        }
+        if let Some(place) = subscription.holds.as_mut().and_then(|holds| holds.place_for_reset()) {
+            *place = Some(Reset { position, ack_set, reply });
+            return;
+        }
+        if subscription.holds.as_ref().is_some_and(|holds| holds.may_be_cumulative()) {
+            let why = "a transaction may acknowledge cumulatively on the subscription, which would undo this: try again when it has ended";
+            return drop(reply.send(refused(BrokerErrorKind::ConsumerBusy, why)));
+        }
+        subscription.resetting = true;
+        subscription.sought = Some(position);
+        let (cursor, reader, durable) = (subscription.cursor, subscription.reader, subscription.durable);
+        if !durable && !subscription.consumers().is_empty() {
+            // It would go with its consumers; a reader keeps it and begins anew.
+            subscription.abandoned_ms = Some(turn.now.monotonic_ms);
+        }
+        self.close_consumers(name, Comeback::AtOnce, turn);
+        self.ledger.forget_reader(reader);
+        let mark_delete = match position {
+            Position::EARLIEST => self.ledger.start(),
+            Position::LATEST => self.ledger.last_confirmed(),
+            position => self.ledger.preceding(self.ledger.at_or_after(position)),
+        };
+        let partial = ack_set
+            .filter(|words| turn.env.config.ack_at_batch_index_level && words.iter().any(|word| *word != 0))
+            .filter(|_| self.ledger.contains(position));
+        let token = self.token(Waiting::Reset { name: name.clone(), reply });
+        let reset_token = if partial.is_none() { Some(token) } else { None };
+        self.ledger.reset_cursor(turn.now, cursor, mark_delete, reset_token, turn.effects);
+        if let Some(remaining) = partial {
+            // Its receipt covers the reset, which comes before it.
+            let ack = CursorAck::Individual { position, remaining: remaining.into_vec() };
+            self.ledger.ack(turn.now, cursor, &ack, Some(token), turn.effects);
+        }
+        self.dirty = true;
+    }
+
+    pub(super) fn end_reset(&mut self, name: &Arc<str>) {
+        if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
+            subscription.resetting = false;
+        }
+    }
+
+    /// Lets those join who came while the subscription was being moved.
+    pub(super) fn let_return(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
+        let returning = self.consuming.returning.remove(name).unwrap_or_default();
+        for joining in returning.into_iter().filter(|joining| !joining.is_given_up()) {
+            joining.resume(self, turn);
+        }
+    }
+
+    /// Acknowledges the first so many entries of the backlog, or all of a smaller one.
+    pub(super) fn skip(&mut self, name: &Arc<str>, entries: u64, reply: Reply<()>, turn: &mut Turn<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
+        let end = self.ledger.last_confirmed();
+        let nth = self.ledger.nth_unacked(subscription.cursor, entries);
+        let position = if entries == 0 { None } else { Some(nth.unwrap_or(end)) };
+        match position.filter(|position| position.entry.0 >= 0) {
+            Some(position) => self.acknowledge_through(name, position, reply, turn),
+            None => drop(reply.send(Ok(()))),
+        }
+    }
+
+    /// Acknowledges everything there is.
+    pub(super) fn skip_all(&mut self, name: &Arc<str>, reply: Reply<()>, turn: &mut Turn<'_>) {
+        match self.ledger.last_confirmed() {
+            end if end.entry.0 < 0 => drop(reply.send(Ok(()))),
+            end => self.acknowledge_through(name, end, reply, turn),
+        }
+    }
+
+    /// An operator's acknowledgement; consumers keep what they have and go on behind it.
+    pub(super) fn acknowledge_through(
+        &mut self,
+        name: &Arc<str>,
+        position: Position,
+        reply: Reply<()>,
+        turn: &mut Turn<'_>,
+    ) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        subscription.acked_up_to(position, turn.now.unix_ms);
+        subscription.let_go_on();
+        if subscription.unreadable.take_if(|at| *at <= position).is_some() {
+            subscription.read_anew();
+        }
+        let cursor = subscription.cursor;
+        let token = self.token(Waiting::Moved { reply });
+        let ack = CursorAck::Cumulative { position, remaining: Vec::new() };
+        self.ledger.ack(turn.now, cursor, &ack, Some(token), turn.effects);
+        if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
+            subscription.counters.last_advanced_ms = turn.now.unix_ms;
+        }
+        self.dirty = true;
+    }
+}

@@ -1,0 +1,41 @@
+//! What users note down about a topic, in the node of its managed ledger.
+
+use std::collections::BTreeMap;
+
+use super::followers::transactions::OPEN_FROM;
+use super::owners::Owner;
+use super::subscriptions::Waiting;
+use super::{Topic, Turn};
+use crate::mailbox::{PropertyChanges, Reply};
+
+/// Changes that wait for another change of the node to be done.
+pub(super) type PendingChanges = (PropertyChanges, Reply<()>);
+
+impl Topic {
+    pub(super) fn properties(&self) -> BTreeMap<String, String> {
+        let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
+        let all = self.ledger.managed().into_iter().flat_map(|ledger| ledger.properties());
+        all.filter(|(key, _)| *key != OPEN_FROM).map(owned).collect()
+    }
+
+    pub(super) fn change_properties(&mut self, changes: PropertyChanges, reply: Reply<()>, turn: &mut Turn<'_>) {
+        if changes.is_empty() {
+            return drop(reply.send(Ok(())));
+        }
+        self.property_changes.push_back((changes, reply));
+        self.store_properties(turn);
+    }
+
+    /// Writes what waits, in order, as far as that is possible now.
+    pub(super) fn store_properties(&mut self, turn: &mut Turn<'_>) {
+        while let Some((changes, _)) = self.property_changes.front() {
+            let token = self.tokens.next(Owner::Requests);
+            if !self.ledger.change_properties(changes, token, turn.effects) {
+                return;
+            }
+            if let Some((_, reply)) = self.property_changes.pop_front() {
+                self.waiting.insert(token, Waiting::Properties { reply });
+            }
+        }
+    }
+}

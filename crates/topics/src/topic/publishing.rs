@@ -1,0 +1,410 @@
+//! Producers of a topic: names, publishes, receipts.
+
+mod access;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use ledger::Chain;
+use managed_ledger::{AddError, NewEntry, Position};
+use pulsar_proto::message_metadata::delay_of;
+use rustc_hash::FxHashMap;
+use tokio::sync::oneshot;
+
+use self::access::Access;
+use super::owners::Owner;
+use super::stats::DropRate;
+use super::{Rates, State, Topic, Turn, answer};
+use crate::outbound::{OutSlot, Outgoing};
+use crate::producing::{
+    AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,
+    SHADOW_SOURCE,
+};
+
+pub(super) use self::access::EPOCH_PROPERTY;
+
+/// Gives out `<cluster>-<instance>-<counter>`.
+pub struct ProducerNames {
+    prefix: String,
+    counter: AtomicU64,
+}
+
+impl ProducerNames {
+    pub fn new(cluster: &str, instance: u64) -> Self {
+        Self { prefix: format!("{cluster}-{instance}-"), counter: AtomicU64::new(0) }
+    }
+
+    pub(super) fn next(&self) -> String {
+        format!("{}{}", self.prefix, self.counter.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+pub(super) struct Producer {
+    pub producer_id: u64,
+    pub slot: OutSlot,
+    pub name: Arc<str>,
+    pub epoch: u64,
+    pub access_mode: AccessMode,
+    pub peer: Peer,
+    pub metadata: BTreeMap<String, String>,
+    pub supports_partial_producer: bool,
+    pub connected_since_ms: u64,
+    pub messages_in: u64,
+    pub bytes_in: u64,
+    pub chunks_in: u64,
+    /// Messages, bytes, chunks.
+    pub rates: Rates<3>,
+    /// Messages that a non-persistent topic had no room for.
+    pub dropped: DropRate,
+    /// Publishes that are not answered.
+    pending: usize,
+    state: ProducerState,
+}
+
+enum ProducerState {
+    Open,
+    /// Leaves when its publishes are answered.
+    Closing(Option<oneshot::Sender<()>>),
+}
+
+/// A publish that was handed to the managed ledger.
+pub(super) struct PendingPublish {
+    token: u64,
+    producer: u64,
+    sequence_id: u64,
+    highest_sequence_id: u64,
+    /// As they came; some may be stored already, and left out.
+    sent_messages: u32,
+    messages: u32,
+    bytes: usize,
+    is_chunk: bool,
+    since_us: u64,
+}
+
+/// The answer to a publish that was not.
+pub(super) struct LateAnswer {
+    /// The publish before it.
+    after: u64,
+    producer: u64,
+    answer: Outgoing,
+}
+
+/// Everybody who writes to a topic, and what is on its way.
+pub(super) struct Publishing {
+    pub producers: FxHashMap<u64, Producer>,
+    pub by_name: FxHashMap<Arc<str>, u64>,
+    pub access: Access,
+    /// Sent to the managed ledger and not confirmed, in order.
+    pub pending: VecDeque<PendingPublish>,
+    /// To publishes that were not, in order.
+    late_answers: VecDeque<LateAnswer>,
+}
+
+impl Publishing {
+    /// `epoch`: of the newest producer that had the topic for itself.
+    pub(super) fn new(epoch: Option<u64>) -> Self {
+        Self {
+            producers: FxHashMap::default(),
+            by_name: FxHashMap::default(),
+            access: Access::new(epoch),
+            pending: VecDeque::new(),
+            late_answers: VecDeque::new(),
+        }
+    }
+
+    /// What is on its way to the log: the name of its producer, its last sequence id, its token. Parts of messages are left out.
+    pub(super) fn under_way(&self) -> impl Iterator<Item = (&str, i64, u64)> {
+        self.pending.iter().filter(|publish| !publish.is_chunk).filter_map(|publish| {
+            let producer = self.producers.get(&publish.producer)?;
+            let counted = publish.sequence_id.saturating_add(u64::from(publish.sent_messages) - 1);
+            Some((&*producer.name, counted.max(publish.highest_sequence_id) as i64, publish.token))
+        })
+    }
+
+    fn answered(&mut self, token: u64) -> PendingPublish {
+        let publish = self.pending.pop_front().expect("only what was handed over is answered");
+        assert_eq!(publish.token, token, "publishes are answered in order");
+        publish
+    }
+}
+
+impl Topic {
+    /// What no access mode and no waiting changes.
+    pub(super) fn check_producer(&self, request: &NewProducer) -> Result<(), BrokerError> {
+        self.check_not_ended()?;
+        self.check_open()?;
+        if self.policies.encryption_required && !request.encrypted {
+            let message = format!("Encryption is required in {}", self.name);
+            return Err(BrokerError::new(BrokerErrorKind::Metadata, message));
+        }
+        if let Some(source) = self.ledger.property(SHADOW_SOURCE) {
+            // A broker that can show the messages of the source would never show what is written here.
+            let message = format!(
+                "topic {} is a shadow of {source}, which this version cannot serve: to write to it all the same, remove its \
+                 property {SHADOW_SOURCE}",
+                self.name
+            );
+            return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
+        }
+        Ok(())
+    }
+
+    /// Adds a producer whose access mode allows it and which has a name.
+    pub(super) fn create_producer(
+        &mut self,
+        request: Box<NewProducer>,
+        turn: &mut Turn<'_>,
+    ) -> Result<ProducerOutcome, BrokerError> {
+        self.check_producer(&request)?;
+        let refuse = |message: String| Err(BrokerError::new(BrokerErrorKind::ProducerBusy, message));
+        let (encryption_required, max) = (self.policies.encryption_required, self.policies.max_producers);
+        let name: Arc<str> = request.name.as_deref().unwrap_or_default().into();
+        if let Some(old) = self.publishing.by_name.get(&name).copied() {
+            let producer = &self.publishing.producers[&old];
+            let outbox = turn.out.outbox(producer.slot);
+            let same_connection = outbox.id() == request.outbox.id();
+            let successor =
+                same_connection && producer.producer_id == request.producer_id && producer.epoch < request.epoch;
+            // A connection that is gone has not always had the time to say good-bye.
+            if !successor && !outbox.is_closed() {
+                let by = outbox.clone();
+                let message = format!("Producer with name '{name}' is already connected to topic '{}'", self.name);
+                let error = BrokerError::new(BrokerErrorKind::ProducerBusy, message);
+                return if same_connection {
+                    Err(error)
+                } else {
+                    Ok(ProducerOutcome::NameTaken { request, by, error })
+                };
+            }
+            self.remove_producer(old, turn);
+        } else if max.is_some_and(|max| self.publishing.producers.len() >= max as usize) {
+            let message = format!("Topic '{}' reached max producers limit", self.name);
+            return refuse(message);
+        }
+        let key = turn.key();
+        let producer = Producer {
+            producer_id: request.producer_id,
+            slot: turn.out.register(&request.outbox),
+            name: name.clone(),
+            epoch: request.epoch,
+            access_mode: request.access_mode,
+            peer: request.peer,
+            metadata: request.metadata,
+            supports_partial_producer: request.supports_partial_producer,
+            connected_since_ms: turn.now.unix_ms,
+            messages_in: 0,
+            bytes_in: 0,
+            chunks_in: 0,
+            rates: Rates::default(),
+            dropped: DropRate::default(),
+            pending: 0,
+            state: ProducerState::Open,
+        };
+        self.publishing.producers.insert(key, producer);
+        self.publishing.by_name.insert(name.clone(), key);
+        self.tell_limits(key, turn);
+        let handle =
+            ProducerHandle { mailbox: turn.env.mailbox.clone(), topic: self.key, producer: key, closed: false };
+        let created = ProducerCreated {
+            // The door knows it.
+            schema_version: None,
+            name: name.to_string(),
+            last_sequence_id: self.followers.deduplication.as_ref().map_or(-1, |one| one.last_sequence_id(&name)),
+            topic_epoch: self.publishing.access.epoch,
+            encryption_required,
+            is_non_persistent: self.ledger.managed().is_none(),
+        };
+        Ok(ProducerOutcome::Created(handle, created))
+    }
+
+    /// Hands a publish to the managed ledger.
+    pub(crate) fn publish(&mut self, key: u64, publish: Publish, turn: &mut Turn<'_>) {
+        // Closed by the broker while this was on its way, or about to be: the client sends it again after it has reconnected.
+        if self.terminating || !matches!(self.state, State::Open | State::Interrupted(_)) {
+            return;
+        }
+        let max = self.policies.max_message_bytes.map_or(usize::MAX, |max| max as usize);
+        if publish.payload.len() > max && !publish.is_chunk {
+            return self.refuse_publish(key, &publish, "Exceed maximum message size", turn);
+        }
+        let delayed = &self.policies.delayed_delivery;
+        if let Some(max) = delayed.max_delay.filter(|max| delayed.is_on && delay_of(&publish.payload) > Some(*max)) {
+            let why = format!("Exceeds max allowed delivery delay of {} milliseconds", max.as_millis());
+            return self.refuse_publish(key, &publish, &why, turn);
+        }
+        if publish.is_transactional && !self.admits(key, &publish, turn) {
+            return;
+        }
+        let token = self.tokens.next(Owner::Publishing);
+        let sent_messages = publish.messages.max(1);
+        let publish = match self.followers.deduplication {
+            Some(_) => self.new_part(key, publish, token, turn),
+            None => Some(publish),
+        };
+        let Some(publish) = publish else { return };
+        let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
+        let highest = publish.highest_sequence_id.filter(|highest| *highest >= publish.sequence_id);
+        producer.pending += 1;
+        self.publishing.pending.push_back(PendingPublish {
+            token,
+            producer: key,
+            sequence_id: publish.sequence_id,
+            highest_sequence_id: highest.unwrap_or(0),
+            sent_messages,
+            messages: publish.messages.max(1),
+            bytes: publish.payload.len(),
+            is_chunk: publish.is_chunk,
+            since_us: turn.now.monotonic_us,
+        });
+        let entry = NewEntry {
+            payload: publish.payload,
+            payload_crc: publish.payload_crc,
+            messages: publish.messages.max(1),
+            token,
+        };
+        self.ledger.add(turn.now, entry, turn.effects);
+    }
+
+    /// Its producer hears of it in its turn.
+    pub(super) fn refuse_publish(&mut self, key: u64, publish: &Publish, why: &str, turn: &mut Turn<'_>) {
+        let Some(producer) = self.publishing.producers.get(&key) else { return };
+        let refusal = Outgoing::SendError {
+            producer_id: producer.producer_id,
+            sequence_id: publish.sequence_id,
+            kind: BrokerErrorKind::NotAllowed,
+            message: why.into(),
+        };
+        self.answer_in_turn(key, refusal, turn);
+    }
+
+    /// A publish that got no further than the door. Nothing waits in a non-persistent topic, so this is its turn.
+    pub(crate) fn dropped(&mut self, key: u64, publish: DroppedPublish, turn: &mut Turn<'_>) {
+        let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
+        producer.dropped.total += u64::from(publish.messages);
+        self.measures.dropped.total += u64::from(publish.messages);
+        let receipt = Outgoing::Receipt {
+            producer_id: producer.producer_id,
+            sequence_id: publish.sequence_id,
+            highest_sequence_id: publish.highest_sequence_id.unwrap_or(0),
+            position: Position::EARLIEST,
+        };
+        turn.out.push(producer.slot, receipt);
+    }
+
+    pub(super) fn publish_added(&mut self, token: u64, position: Position, turn: &mut Turn<'_>) {
+        let publish = self.publishing.answered(token);
+        self.measures.counters.entries_in += 1;
+        self.measures.counters.messages_in += u64::from(publish.messages);
+        self.measures.counters.bytes_in += publish.bytes as u64;
+        self.measures.counters.chunks_in += u64::from(publish.is_chunk);
+        let latency_us = turn.now.monotonic_us.saturating_sub(publish.since_us);
+        turn.env.publishes.add(latency_us);
+        self.measures.storing.get_or_insert_default().written(latency_us, publish.bytes as u64);
+        let Some(producer) = self.publishing.producers.get_mut(&publish.producer) else { return };
+        producer.messages_in += u64::from(publish.messages);
+        producer.bytes_in += publish.bytes as u64;
+        producer.chunks_in += u64::from(publish.is_chunk);
+        let receipt = Outgoing::Receipt {
+            producer_id: producer.producer_id,
+            sequence_id: publish.sequence_id,
+            highest_sequence_id: publish.highest_sequence_id,
+            // The client would count its messages from there as it has sent them.
+            position: if publish.messages < publish.sent_messages { Position::EARLIEST } else { position },
+        };
+        turn.out.push(producer.slot, receipt);
+        self.producer_answered(publish.producer, turn);
+    }
+
+    pub(super) fn publish_failed(&mut self, token: u64, error: &AddError, turn: &mut Turn<'_>) {
+        let publish = self.publishing.answered(token);
+        let Some(producer) = self.publishing.producers.get_mut(&publish.producer) else { return };
+        let kind = match error {
+            AddError::Terminated => BrokerErrorKind::TopicTerminated,
+            AddError::OutcomeUnknown(_)
+            | AddError::NotWritten(_)
+            | AddError::Recovering(_)
+            | AddError::Fenced { .. }
+            | AddError::Closed => BrokerErrorKind::Persistence,
+        };
+        let failure = Outgoing::SendError {
+            producer_id: producer.producer_id,
+            sequence_id: publish.sequence_id,
+            kind,
+            message: Chain(error).to_string().into(),
+        };
+        turn.out.push(producer.slot, failure);
+        self.producer_answered(publish.producer, turn);
+    }
+
+    /// Answers a publish that is not handed over, after everything that was before it.
+    pub(super) fn answer_in_turn(&mut self, key: u64, answer: Outgoing, turn: &mut Turn<'_>) {
+        let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
+        producer.pending += 1;
+        let after = self.publishing.pending.back().map_or(0, |publish| publish.token);
+        self.publishing.late_answers.push_back(LateAnswer { after, producer: key, answer });
+        self.answer_late(turn);
+    }
+
+    /// Gives the answers whose turn has come.
+    pub(super) fn answer_late(&mut self, turn: &mut Turn<'_>) {
+        if self.publishing.late_answers.is_empty() {
+            return;
+        }
+        let first = self.publishing.pending.front().map_or(u64::MAX, |publish| publish.token);
+        while let Some(late) = self.publishing.late_answers.pop_front_if(|late| late.after < first) {
+            if let Some(producer) = self.publishing.producers.get(&late.producer) {
+                turn.out.push(producer.slot, late.answer);
+                self.producer_answered(late.producer, turn);
+            }
+        }
+    }
+
+    fn producer_answered(&mut self, key: u64, turn: &mut Turn<'_>) {
+        let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
+        producer.pending -= 1;
+        if producer.pending == 0 && matches!(producer.state, ProducerState::Closing(_)) {
+            self.remove_producer(key, turn);
+        }
+    }
+
+    /// The client closes its producer.
+    pub(crate) fn close_producer(&mut self, key: u64, reply: Option<oneshot::Sender<()>>, turn: &mut Turn<'_>) {
+        match self.publishing.producers.get_mut(&key) {
+            None => answer(reply),
+            // The connection is gone: nobody waits for receipts, and the name has to be free at once.
+            Some(_) if reply.is_none() => self.remove_producer(key, turn),
+            Some(producer) if producer.pending > 0 => producer.state = ProducerState::Closing(reply),
+            Some(producer) => {
+                producer.state = ProducerState::Closing(reply);
+                self.remove_producer(key, turn);
+            }
+        }
+    }
+
+    fn remove_producer(&mut self, key: u64, turn: &mut Turn<'_>) {
+        let Some(producer) = self.publishing.producers.remove(&key) else { return };
+        if self.publishing.by_name.get(&producer.name) == Some(&key) {
+            self.publishing.by_name.remove(&producer.name);
+        }
+        turn.out.release(producer.slot);
+        if let Some(deduplication) = &mut self.followers.deduplication {
+            deduplication.producer_left(&producer.name, turn.now.monotonic_ms);
+        }
+        if let ProducerState::Closing(reply) = producer.state {
+            answer(reply);
+        }
+        self.producer_left(key, turn);
+    }
+
+    pub(super) fn disconnect_producers(&mut self, turn: &mut Turn<'_>) {
+        let keys: Vec<u64> = self.publishing.producers.keys().copied().collect();
+        for key in keys {
+            let producer = &self.publishing.producers[&key];
+            let close = Outgoing::CloseProducer { producer_id: producer.producer_id };
+            turn.out.push(producer.slot, close);
+            self.remove_producer(key, turn);
+        }
+    }
+}

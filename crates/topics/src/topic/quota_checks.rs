@@ -1,0 +1,181 @@
+//! Checking a topic's backlog against its quotas: now and then, and whenever a producer comes.
+
+use std::sync::Arc;
+
+use broker_types::{BrokerConfig, BrokerError, is_system};
+use managed_ledger::{Entry, Now, Position, Stats};
+use tokio::sync::oneshot;
+
+use super::backlog_quota::{Backlog, Quotas, Remedy, Since, closed_ms_behind};
+use super::looks::Look;
+use super::subscriptions::{Joining, refused};
+use super::{State, Topic, Turn};
+use crate::consuming::Expiry;
+use crate::stats::BacklogQuotaMetrics;
+
+/// The quotas in force, and what is remembered between checks.
+#[derive(Default)]
+pub(super) struct QuotaChecking {
+    quotas: Quotas,
+    /// The first message is read whenever a producer comes; else only by checks.
+    is_precise: bool,
+    first: Option<FirstMessage>,
+    /// For size, and for age.
+    evictions: [u64; 2],
+}
+
+/// The first message of the backlog as it was read last.
+#[derive(Clone, Copy)]
+struct FirstMessage {
+    /// Of the slowest subscription then.
+    mark_delete: Position,
+    /// `None`: there was no message, or none that could be read.
+    published_ms: Option<u64>,
+    /// Whoever it was read for is being served: it counts, even if the subscription has moved on meanwhile.
+    is_fresh: bool,
+}
+
+impl FirstMessage {
+    /// Whether it tells of the backlog that begins behind this position.
+    fn is_of(self, mark_delete: Position) -> bool {
+        self.is_fresh || self.mark_delete == mark_delete && self.published_ms.is_some()
+    }
+}
+
+/// It is being read.
+pub(super) struct FirstLook {
+    mark_delete: Position,
+    /// The producer that waits for it; else it is for a check.
+    joining: Option<Joining>,
+}
+
+impl Topic {
+    pub(super) fn set_quotas(&mut self, config: &BrokerConfig) {
+        // What is not kept piles up nowhere, and who writes to system topics must not be kept out.
+        if self.ledger.managed().is_some() && !is_system(&self.name) {
+            self.upkeep.quota.quotas = Quotas { size: self.policies.backlog_size, age: self.policies.backlog_age };
+            self.upkeep.quota.is_precise = config.precise_backlog_age;
+        }
+    }
+
+    /// The durable subscription that is furthest behind, and its mark-delete position.
+    pub(super) fn slowest(&self) -> Option<(&Arc<str>, Position)> {
+        let durable = self.consuming.subscriptions.values().filter(|subscription| subscription.durable);
+        let positions = durable.filter_map(|one| Some((&one.name, self.ledger.mark_delete(one.cursor)?)));
+        positions.min_by_key(|(_, mark_delete)| *mark_delete)
+    }
+
+    fn backlog<'a>(&self, storage: &'a Stats) -> Backlog<'a> {
+        let behind = self.slowest().map(|(_, mark_delete)| mark_delete);
+        let since = match behind {
+            // Nothing is behind it, whatever was there when it was looked at.
+            Some(mark_delete) if mark_delete >= self.ledger.last_confirmed() => None,
+            Some(mark_delete) => match self.upkeep.quota.first.filter(|first| first.is_of(mark_delete)) {
+                Some(first) => first.published_ms.map(Since::Published),
+                None => closed_ms_behind(&storage.ledgers, mark_delete).map(Since::LedgerClosed),
+            },
+            None => None,
+        };
+        Backlog { ledgers: &storage.ledgers, behind, since }
+    }
+
+    /// Refuses new producers while the backlog is over a quota that keeps them out. One that has waited for its turn to have the
+    /// topic alone gets it all the same, and goes with the next check: whoever it follows is fenced already.
+    pub(super) fn check_backlog(&self, now: Now) -> Result<(), BrokerError> {
+        match self.upkeep.quota.quotas.refusal(&self.backlog(&self.ledger.stats()), now.unix_ms) {
+            Some(kind) => refused(kind, "Cannot create producer on topic with backlog quota exceeded"),
+            None => Ok(()),
+        }
+    }
+
+    /// To be called now and then.
+    pub(crate) fn check_quotas(&mut self, turn: &mut Turn<'_>) {
+        if !matches!(self.state, State::Open) {
+            return;
+        }
+        match self.behind_unread_message() {
+            Some(mark_delete) if self.upkeep.quota.is_precise || self.upkeep.quota.quotas.limit_age() => {
+                self.read_first_message(mark_delete, None, turn);
+            }
+            _ => self.enforce_quotas(turn),
+        }
+    }
+
+    fn enforce_quotas(&mut self, turn: &mut Turn<'_>) {
+        let storage = self.ledger.stats();
+        let Some((quota, remedy)) = self.upkeep.quota.quotas.remedy(&self.backlog(&storage), turn.now.unix_ms) else {
+            return;
+        };
+        match remedy {
+            Remedy::SendProducersAway if self.publishing.producers.is_empty() => return,
+            Remedy::SendProducersAway => {
+                tracing::info!(topic = %self.name, ?quota, "backlog over its quota: disconnecting producers");
+                self.state = State::SendingProducersAway;
+                return self.after_publish(turn);
+            }
+            Remedy::EvictThrough(position) => self.evict_through(position, turn),
+            Remedy::EvictOlderThan(age) => {
+                for name in self.durable_subscriptions(Position::LATEST) {
+                    // Nobody waits: that there was nothing to expire is no news.
+                    let (reply, _) = oneshot::channel();
+                    self.expire(&name, Expiry::OlderThan(age), reply, turn);
+                }
+            }
+        }
+        tracing::info!(topic = %self.name, ?quota, ?remedy, "backlog over its quota: evicting messages");
+        self.upkeep.quota.evictions[quota as usize] += 1;
+    }
+
+    fn evict_through(&mut self, position: Position, turn: &mut Turn<'_>) {
+        for name in self.durable_subscriptions(position) {
+            let (reply, _) = oneshot::channel();
+            self.acknowledge_through(&name, position, reply, turn);
+        }
+    }
+
+    /// Those whose mark-delete position is before that.
+    fn durable_subscriptions(&self, before: Position) -> Vec<Arc<str>> {
+        let durable = self.consuming.subscriptions.values().filter(|subscription| subscription.durable);
+        let slow = durable.filter(|one| self.ledger.mark_delete(one.cursor).is_some_and(|position| position < before));
+        slow.map(|subscription| subscription.name.clone()).collect()
+    }
+
+    /// Where the backlog begins, if its first message has to be read before a producer may come.
+    pub(super) fn behind_message_to_read(&self) -> Option<Position> {
+        self.behind_unread_message().filter(|_| self.upkeep.quota.is_precise)
+    }
+
+    /// Where the backlog begins, if the age of its first message is not known.
+    fn behind_unread_message(&self) -> Option<Position> {
+        let (_, mark_delete) = self.slowest()?;
+        (!self.upkeep.quota.first.is_some_and(|first| first.is_of(mark_delete))).then_some(mark_delete)
+    }
+
+    pub(super) fn read_first_message(&mut self, mark_delete: Position, joining: Option<Joining>, turn: &mut Turn<'_>) {
+        let first = self.ledger.at_or_after(mark_delete.next_entry());
+        self.look(first, Look::First(FirstLook { mark_delete, joining }), turn);
+    }
+
+    /// An entry that cannot be read has no age.
+    pub(super) fn first_message_read(&mut self, look: FirstLook, entry: Option<&Entry>, turn: &mut Turn<'_>) {
+        let published_ms = entry.and_then(|entry| entry.facts.publish_time_ms);
+        let first = FirstMessage { mark_delete: look.mark_delete, published_ms, is_fresh: true };
+        self.upkeep.quota.first = Some(first);
+        match look.joining {
+            Some(joining) => joining.resume(self, turn),
+            None => self.check_quotas(turn),
+        }
+        self.upkeep.quota.first = Some(FirstMessage { is_fresh: false, ..first });
+    }
+
+    pub(super) fn quota_metrics(&self, storage: &Stats, now: Now) -> BacklogQuotaMetrics {
+        let QuotaChecking { quotas, evictions, .. } = self.upkeep.quota;
+        let age_ms = self.backlog(storage).since.map(|since| now.unix_ms.saturating_sub(since.unix_ms()));
+        BacklogQuotaMetrics {
+            limit_bytes: quotas.size.limit_bytes,
+            limit_seconds: quotas.age.limit_seconds,
+            age_seconds: age_ms.map_or(-1, |age_ms| (age_ms / 1000) as i64),
+            evictions,
+        }
+    }
+}

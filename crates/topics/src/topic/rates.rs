@@ -1,0 +1,69 @@
+//! How fast counters grow.
+
+/// Counters that only grow, and how much each grew a second in the last whole window.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rates<const N: usize> {
+    before: [u64; N],
+    per_second: [f64; N],
+}
+
+impl<const N: usize> Default for Rates<N> {
+    fn default() -> Self {
+        Self { before: [0; N], per_second: [0.0; N] }
+    }
+}
+
+impl<const N: usize> Rates<N> {
+    /// The window has ended, after `elapsed_ms`.
+    pub(crate) fn roll(&mut self, present: [u64; N], elapsed_ms: u64) {
+        for (index, value) in present.into_iter().enumerate() {
+            let grown = value.saturating_sub(self.before[index]);
+            self.per_second[index] = grown as f64 * 1000.0 / elapsed_ms.max(1) as f64;
+        }
+        self.before = present;
+    }
+
+    pub(crate) fn per_second(&self) -> [f64; N] {
+        self.per_second
+    }
+}
+
+/// Says when a window ends.
+pub(crate) struct Window {
+    since_ms: u64,
+}
+
+impl Window {
+    pub(crate) fn new(monotonic_ms: u64) -> Self {
+        Self { since_ms: monotonic_ms }
+    }
+
+    /// The length of a window of at least `length_ms` that has ended, in ms; the next one begins.
+    pub(crate) fn ended(&mut self, monotonic_ms: u64, length_ms: u64) -> Option<u64> {
+        let elapsed_ms = monotonic_ms.saturating_sub(self.since_ms);
+        if elapsed_ms < length_ms {
+            return None;
+        }
+        self.since_ms = monotonic_ms;
+        Some(elapsed_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_those_of_the_last_whole_window() {
+        let mut window = Window::new(1000);
+        let mut rates = Rates::<2>::default();
+        assert_eq!(window.ended(60_999, 60_000), None);
+        let elapsed = window.ended(61_000, 60_000).unwrap();
+        rates.roll([120, 6], elapsed);
+        assert_eq!(rates.per_second(), [2.0, 0.1]);
+        let elapsed = window.ended(141_000, 60_000).unwrap();
+        assert_eq!(elapsed, 80_000);
+        rates.roll([120, 14], elapsed);
+        assert_eq!(rates.per_second(), [0.0, 0.1]);
+    }
+}

@@ -1,0 +1,517 @@
+//! A topic's numbers.
+
+use std::collections::BTreeMap;
+
+use bookkeeper_proto::LedgerId;
+use broker_types::{iso, iso_opt};
+use managed_ledger::{CursorId, ManagedLedger, Now, Position, ReadCounts, Stats, WriteState};
+
+use super::backlog_quota::bytes_behind;
+use super::followers::is_reserved;
+use super::rates::{Rates, Window};
+use super::storing::Storing;
+use super::{Topic, Turn};
+use crate::consuming::SubscriptionType;
+use crate::stats::{
+    ConsumerMetrics, ConsumerStats, CursorStats, LedgerStats, LogStats, MetricsDetail, ProducerMetrics, PublisherStats,
+    StatsDetail, SubscriptionMetrics, SubscriptionStats, TopicInternalStats, TopicMetrics, TopicStats,
+};
+use crate::subscription::{Consumer, KeyShares, Subscription};
+
+/// Messages that were dropped: all, and the rate of the last whole window.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DropRate {
+    pub total: u64,
+    before: u64,
+    per_second: f64,
+}
+
+impl DropRate {
+    fn roll(&mut self, elapsed_ms: u64) {
+        self.per_second = (self.total - self.before) as f64 * 1000.0 / elapsed_ms as f64;
+        self.before = self.total;
+    }
+}
+
+/// What a topic has counted, and the rates that follow.
+pub(super) struct Measures {
+    pub counters: TopicCounters,
+    pub window: Window,
+    /// Messages in, bytes in, messages out, bytes out.
+    pub rates: Rates<4>,
+    /// Of a non-persistent topic: what the door had no room for.
+    pub dropped: DropRate,
+    pub storing: Option<Box<Storing>>,
+}
+
+impl Measures {
+    pub(super) fn new(now_ms: u64) -> Self {
+        Self {
+            counters: TopicCounters::default(),
+            window: Window::new(now_ms),
+            rates: Rates::default(),
+            dropped: DropRate::default(),
+            storing: None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct TopicCounters {
+    pub entries_in: u64,
+    pub messages_in: u64,
+    pub bytes_in: u64,
+    pub chunks_in: u64,
+    /// Of subscriptions and consumers that are gone.
+    pub messages_out_before: u64,
+    pub bytes_out_before: u64,
+}
+
+/// Of the ranges that a cursor has acknowledged one by one.
+const MAX_SHOWN_RANGES: usize = 1000;
+
+impl Topic {
+    /// Messages and bytes sent to consumers, since the topic was opened.
+    pub(super) fn out_counters(&self) -> (u64, u64) {
+        let before = (self.measures.counters.messages_out_before, self.measures.counters.bytes_out_before);
+        self.consuming.subscriptions.values().fold(before, |(messages, bytes), subscription| {
+            (messages + subscription.counters.messages_out, bytes + subscription.counters.bytes_out)
+        })
+    }
+
+    /// A window has ended.
+    pub(super) fn measure_rates(&mut self, elapsed_ms: u64) {
+        let (messages_out, bytes_out) = self.out_counters();
+        let counters = &self.measures.counters;
+        self.measures.rates.roll([counters.messages_in, counters.bytes_in, messages_out, bytes_out], elapsed_ms);
+        self.measures.dropped.roll(elapsed_ms);
+        let reads = self.ledger.managed().map(ManagedLedger::read_counts).unwrap_or_default();
+        if self.measures.storing.is_some() || reads != ReadCounts::default() {
+            let written = self.measures.counters.entries_in;
+            self.measures.storing.get_or_insert_default().roll(written, reads, elapsed_ms);
+        }
+        for producer in self.publishing.producers.values_mut() {
+            producer.rates.roll([producer.messages_in, producer.bytes_in, producer.chunks_in], elapsed_ms);
+            producer.dropped.roll(elapsed_ms);
+        }
+        for subscription in self.consuming.subscriptions.values_mut() {
+            subscription.measure_rates(elapsed_ms);
+            subscription.dropped.roll(elapsed_ms);
+        }
+    }
+
+    /// The rate, where messages can be dropped at all.
+    fn drop_rate(&self, dropped: &DropRate) -> Option<f64> {
+        self.ledger.managed().is_none().then_some(dropped.per_second)
+    }
+
+    pub(super) fn stats(&self, detail: StatsDetail, turn: &Turn<'_>) -> TopicStats {
+        let storage = self.ledger.stats();
+        let (messages_out, bytes_out) = self.out_counters();
+        let rates = self.measures.rates.per_second();
+        let subscriptions: BTreeMap<String, SubscriptionStats> = self
+            .consuming
+            .subscriptions
+            .iter()
+            .map(|(name, subscription)| (name.to_string(), self.subscription_stats(subscription, &storage, detail)))
+            .collect();
+        let slowest = self.slowest();
+        let backlog_quota = self.quota_metrics(&storage, turn.now);
+        let mut publishers: Vec<PublisherStats> = Vec::new();
+        if turn.env.config.expose_publisher_stats && detail.publishers {
+            publishers.extend(self.publishing.producers.values().map(|producer| {
+                let [messages, bytes, chunks] = producer.rates.per_second();
+                PublisherStats {
+                    access_mode: producer.access_mode.name().to_owned(),
+                    msg_drop_rate: self.drop_rate(&producer.dropped),
+                    msg_rate_in: messages,
+                    msg_throughput_in: bytes,
+                    average_msg_size: average(bytes, messages),
+                    chunked_message_rate: chunks,
+                    producer_id: producer.producer_id,
+                    producer_name: producer.name.to_string(),
+                    address: producer.peer.address.to_string(),
+                    connected_since: iso(producer.connected_since_ms),
+                    client_version: producer.peer.client_version.as_deref().map(str::to_owned),
+                    supports_partial_producer: producer.supports_partial_producer,
+                    metadata: producer.metadata.clone(),
+                }
+            }));
+        }
+        publishers.sort_by(|a, b| a.producer_name.cmp(&b.producer_name));
+        let all_drops = self
+            .consuming
+            .subscriptions
+            .values()
+            .fold(self.measures.dropped.per_second, |sum, subscription| sum + subscription.dropped.per_second);
+        let transactions = self.transaction_counts().unwrap_or_default();
+        TopicStats {
+            msg_drop_rate: self.ledger.managed().is_none().then_some(all_drops),
+            msg_rate_in: rates[0],
+            msg_throughput_in: rates[1],
+            msg_rate_out: rates[2],
+            msg_throughput_out: rates[3],
+            bytes_in_counter: self.measures.counters.bytes_in,
+            msg_in_counter: self.measures.counters.messages_in,
+            bytes_out_counter: bytes_out,
+            msg_out_counter: messages_out,
+            // Of the last window, as in the original.
+            average_msg_size: average(rates[1], rates[0]),
+            msg_chunk_published: self.measures.counters.chunks_in > 0,
+            storage_size: storage.bytes,
+            backlog_size: slowest.map_or(0, |(_, position)| bytes_behind(&storage.ledgers, position)),
+            backlog_quota_limit_size: backlog_quota.limit_bytes,
+            backlog_quota_limit_time: backlog_quota.limit_seconds,
+            oldest_backlog_message_age_seconds: backlog_quota.age_seconds,
+            oldest_backlog_message_subscription_name: slowest
+                .filter(|_| backlog_quota.age_seconds >= 0)
+                .map(|(name, _)| name.to_string()),
+            non_contiguous_deleted_messages_ranges: subscriptions
+                .values()
+                .map(|one| one.non_contiguous_deleted_messages_ranges)
+                .sum(),
+            publishers,
+            subscriptions,
+            waiting_publishers: u32::try_from(self.publishing.access.waiting()).unwrap_or(u32::MAX),
+            topic_epoch: self.publishing.access.epoch,
+            deduplication_status: self
+                .followers
+                .deduplication
+                .as_ref()
+                .map_or("Disabled", |one| one.status())
+                .to_owned(),
+            ongoing_txn_count: transactions.open,
+            aborted_txn_count: transactions.aborted,
+            committed_txn_count: transactions.committed,
+            compaction: self.followers.compaction.stats(),
+            owner_broker: turn.env.config.broker_id.clone(),
+            publish_rate_limited_times: self.publish_waits(),
+            ..TopicStats::default()
+        }
+    }
+
+    fn subscription_stats(
+        &self,
+        subscription: &Subscription,
+        storage: &Stats,
+        detail: StatsDetail,
+    ) -> SubscriptionStats {
+        let backlog = self.readable_backlog(subscription.cursor);
+        let mark_delete = self.ledger.mark_delete(subscription.cursor);
+        let backlog_size = mark_delete.map_or(0, |position| bytes_behind(&storage.ledgers, position));
+        let counters = subscription.counters;
+        let shares = subscription.key_shares();
+        let mut consumers: Vec<ConsumerStats> =
+            subscription.consumers().iter().map(|consumer| consumer_stats(consumer, shares.as_ref())).collect();
+        let [messages_out, bytes_out, redelivered, acked, expired] = subscription.rates.per_second();
+        let draining_hashes_count = consumers.iter().map(|consumer| consumer.draining_hashes_count).sum();
+        let draining_hashes_cleared_total =
+            consumers.iter().map(|consumer| consumer.draining_hashes_cleared_total).sum();
+        let draining_hashes_unacked_messages =
+            consumers.iter().map(|consumer| consumer.draining_hashes_unacked_messages).sum();
+        if !detail.consumers {
+            consumers.clear();
+        }
+        SubscriptionStats {
+            msg_rate_out: messages_out,
+            msg_throughput_out: bytes_out,
+            msg_rate_redeliver: redelivered,
+            message_ack_rate: acked,
+            msg_rate_expired: expired,
+            last_mark_delete_advanced_timestamp: counters.last_advanced_ms,
+            non_contiguous_deleted_messages_ranges: self
+                .ledger
+                .managed()
+                .map_or(0, |ledger| ledger.acked_ranges(subscription.cursor) as u64),
+            msg_drop_rate: self.drop_rate(&subscription.dropped),
+            bytes_out_counter: counters.bytes_out,
+            msg_out_counter: counters.messages_out,
+            // Entries, as in the original: a batch counts as one.
+            msg_backlog: backlog,
+            msg_backlog_no_delayed: backlog.saturating_sub(subscription.delayed() as u64),
+            msg_delayed: subscription.delayed() as u64,
+            backlog_size: if detail.backlog_size { backlog_size as i64 } else { -1 },
+            blocked_subscription_on_unacked_msgs: subscription.is_blocked(),
+            msg_in_replay: subscription.in_replay() as u64,
+            unacked_messages: subscription.unacked(),
+            sub_type: subscription.sub_type().map_or("None", SubscriptionType::name).to_owned(),
+            active_consumer_name: subscription.active_consumer().map(|consumer| consumer.name.to_string()),
+            total_msg_expired: counters.expired,
+            last_expire_timestamp: counters.last_expire_ms,
+            last_consumed_flow_timestamp: counters.last_flow_ms,
+            last_consumed_timestamp: counters.last_consumed_ms,
+            last_acked_timestamp: counters.last_acked_ms,
+            unreadable_position: self.unreadable(subscription).map(|position| position.to_string()),
+            allow_out_of_order_delivery: shares.as_ref().is_some_and(KeyShares::allows_out_of_order_delivery),
+            key_shared_mode: shares.as_ref().map(|shares| shares.mode().name().to_owned()),
+            draining_hashes_count,
+            draining_hashes_cleared_total,
+            draining_hashes_unacked_messages,
+            consumers,
+            is_durable: subscription.durable,
+            durable: subscription.durable,
+            subscription_properties: subscription.properties.clone(),
+            ..SubscriptionStats::default()
+        }
+    }
+
+    pub(super) fn internal_stats(&self) -> TopicInternalStats {
+        TopicInternalStats {
+            entries_added_counter: self.measures.counters.entries_in,
+            compacted_ledger: self.followers.compaction.ledger_stats(),
+            cursors: self
+                .consuming
+                .subscriptions
+                .iter()
+                .map(|(name, one)| (name.to_string(), self.cursor_stats(one)))
+                .chain(self.ledger.managed().into_iter().flat_map(|ledger| system_cursor_stats(ledger, is_reserved)))
+                .collect(),
+            ..storage_stats(self.ledger.managed())
+        }
+    }
+
+    fn cursor_stats(&self, subscription: &Subscription) -> CursorStats {
+        let read = self.ledger.next_unacked(subscription.cursor, subscription.read_position());
+        let mut stats = CursorStats {
+            read_position: read.to_string(),
+            pending_read_ops: u32::from(subscription.reading.is_some()),
+            waiting_read_op: subscription.reading.is_none() && read > self.ledger.last_confirmed(),
+            messages_consumed_counter: subscription.counters.acked,
+            cursor_ledger: -1,
+            cursor_ledger_last_entry: -1,
+            state: "NoLedger".to_owned(),
+            active: !subscription.consumers().is_empty(),
+            number_of_entries_since_first_not_acked_message: self.ledger.backlog_entries(subscription.cursor),
+            subscription_have_pending_read: subscription.reading.is_some(),
+            ..CursorStats::default()
+        };
+        if let Some(ledger) = self.ledger.managed() {
+            add_stored(ledger, subscription.cursor, subscription.durable, &mut stats);
+        }
+        if let Some(position) = self.unreadable(subscription) {
+            // Shown by tools that know no other field for it.
+            stats.state = format!("{}, cannot read {position}", stats.state);
+        }
+        stats
+    }
+
+    /// The entry before which the subscription stops, because it cannot be read.
+    fn unreadable(&self, subscription: &Subscription) -> Option<Position> {
+        subscription.unreadable.filter(|position| !self.ledger.is_acked(subscription.cursor, *position))
+    }
+
+    pub(crate) fn metrics(&self, detail: MetricsDetail, now: Now) -> TopicMetrics {
+        let (messages_out, bytes_out) = self.out_counters();
+        let [rate_in, throughput_in, rate_out, throughput_out] = self.measures.rates.per_second();
+        let subscription_metrics: Vec<SubscriptionMetrics> =
+            self.consuming.subscriptions.values().map(|one| self.subscription_metrics(one, detail)).collect();
+        let mut producer_metrics = Vec::new();
+        if detail.producers {
+            producer_metrics.extend(self.publishing.producers.values().map(|producer| {
+                let [rate_in, throughput_in, _] = producer.rates.per_second();
+                ProducerMetrics {
+                    name: producer.name.to_string(),
+                    id: producer.producer_id,
+                    rate_in,
+                    throughput_in,
+                    average_msg_size: average(throughput_in, rate_in),
+                }
+            }));
+        }
+        let storage = self.ledger.stats();
+        TopicMetrics {
+            topic: self.name.to_string(),
+            producers: self.publishing.producers.len() as u64,
+            subscriptions: self.consuming.subscriptions.len() as u64,
+            consumers: self.consuming.consumers.len() as u64,
+            msg_in: self.measures.counters.messages_in,
+            bytes_in: self.measures.counters.bytes_in,
+            msg_out: messages_out,
+            bytes_out,
+            rate_in,
+            rate_out,
+            throughput_in,
+            throughput_out,
+            average_msg_size: average(throughput_in, rate_in),
+            storage_size: storage.bytes,
+            backlog: subscription_metrics.iter().map(|one| one.backlog).sum(),
+            backlog_size: self.slowest().map_or(0, |(_, position)| bytes_behind(&storage.ledgers, position)),
+            backlog_quota: self.quota_metrics(&storage, now),
+            cached_bytes: storage.cached_bytes as u64,
+            storage: self.measures.storing.as_ref().map(|storing| *storing.last()),
+            transactions: self.transaction_counts(),
+            subscription_metrics,
+            producer_metrics,
+        }
+    }
+
+    fn subscription_metrics(&self, subscription: &Subscription, detail: MetricsDetail) -> SubscriptionMetrics {
+        let counters = subscription.counters;
+        let [rate_out, throughput_out, rate_redeliver, ack_rate, rate_expired] = subscription.rates.per_second();
+        let mut consumer_metrics = Vec::new();
+        if detail.consumers {
+            consumer_metrics.extend(subscription.consumers().iter().map(|consumer| {
+                let [rate_out, throughput_out, rate_redeliver, ack_rate] = consumer.rates.per_second();
+                ConsumerMetrics {
+                    name: consumer.name.to_string(),
+                    id: consumer.consumer_id,
+                    msg_out: consumer.counters.messages_out,
+                    bytes_out: consumer.counters.bytes_out,
+                    rate_out,
+                    throughput_out,
+                    rate_redeliver,
+                    ack_rate,
+                    unacked: consumer.unacked(),
+                    permits: consumer.permits(),
+                    blocked: consumer.is_blocked(),
+                }
+            }));
+        }
+        SubscriptionMetrics {
+            subscription: subscription.name.to_string(),
+            transactions: subscription.holds.as_ref().map(|holds| holds.ends()),
+            backlog: self.readable_backlog(subscription.cursor),
+            unacked: subscription.unacked(),
+            consumers: subscription.consumers().len() as u64,
+            msg_out: counters.messages_out,
+            bytes_out: counters.bytes_out,
+            rate_out,
+            throughput_out,
+            rate_redeliver,
+            ack_rate,
+            rate_expired,
+            drop_rate: subscription.dropped.per_second,
+            total_expired: counters.expired,
+            in_replay: subscription.in_replay() as u64,
+            blocked: subscription.is_blocked(),
+            last_expire_ms: counters.last_expire_ms,
+            last_acked_ms: counters.last_acked_ms,
+            last_flow_ms: counters.last_flow_ms,
+            last_consumed_ms: counters.last_consumed_ms,
+            last_advanced_ms: counters.last_advanced_ms,
+            consumer_metrics,
+        }
+    }
+}
+
+fn average(sum: f64, count: f64) -> f64 {
+    if count == 0.0 { 0.0 } else { sum / count }
+}
+
+/// `shares`: of its subscription, if that is key_shared.
+pub(super) fn consumer_stats(consumer: &Consumer, shares: Option<&KeyShares<'_>>) -> ConsumerStats {
+    let counters = consumer.counters;
+    let draining = shares.map(|shares| shares.draining(consumer.key));
+    let ranges = shares.and_then(|shares| shares.ranges.get(&consumer.key)).filter(|ranges| !ranges.is_empty());
+    let [messages_out, bytes_out, redelivered, acked] = consumer.rates.per_second();
+    ConsumerStats {
+        msg_rate_out: messages_out,
+        msg_throughput_out: bytes_out,
+        msg_rate_redeliver: redelivered,
+        message_ack_rate: acked,
+        draining_hashes_count: draining.as_ref().map_or(0, Vec::len) as u32,
+        draining_hashes_cleared_total: shares.map_or(0, |shares| shares.drained(consumer.key)),
+        draining_hashes_unacked_messages: draining.iter().flatten().map(|one| one.unack_msgs).sum(),
+        draining_hashes: draining,
+        key_hash_range_arrays: ranges.map(|ranges| ranges.iter().map(|(first, last)| [*first, *last]).collect()),
+        key_hash_ranges: ranges.map(|ranges| ranges.iter().map(|(first, last)| format!("[{first}, {last}]")).collect()),
+        bytes_out_counter: counters.bytes_out,
+        msg_out_counter: counters.messages_out,
+        consumer_name: consumer.name.to_string(),
+        available_permits: consumer.permits(),
+        unacked_messages: consumer.unacked(),
+        avg_messages_per_entry: average(counters.messages_out as f64, counters.entries_out as f64).round() as u32,
+        blocked_consumer_on_unacked_msgs: consumer.is_blocked(),
+        address: consumer.peer.address.to_string(),
+        connected_since: iso(consumer.connected_since_ms),
+        app_id: consumer.peer.role.as_deref().map(str::to_owned),
+        client_version: consumer.peer.client_version.as_deref().map(str::to_owned),
+        last_acked_timestamp: counters.last_acked_ms,
+        last_consumed_timestamp: counters.last_consumed_ms,
+        last_consumed_flow_timestamp: counters.last_flow_ms,
+        metadata: consumer.metadata.clone(),
+        last_acked_time: iso(counters.last_acked_ms),
+        last_consumed_time: iso(counters.last_consumed_ms),
+        ..ConsumerStats::default()
+    }
+}
+
+/// Of a managed ledger that is no topic.
+pub(crate) fn log_stats(ledger: &ManagedLedger) -> LogStats {
+    let cursors = system_cursor_stats(ledger, |_| true).into_iter().collect();
+    LogStats {
+        managed_ledger_name: ledger.name().to_owned(),
+        managed_ledger_internal_stats: TopicInternalStats { cursors, ..storage_stats(Some(ledger)) },
+    }
+}
+
+fn storage_stats(ledger: Option<&ManagedLedger>) -> TopicInternalStats {
+    let storage = ledger.map(ManagedLedger::stats).unwrap_or_default();
+    let ledgers: Vec<LedgerStats> = storage
+        .ledgers
+        .iter()
+        .map(|part| LedgerStats {
+            ledger_id: part.ledger.0,
+            // The original counts a ledger only when it is closed.
+            entries: if part.closed_ms.is_some() { part.entries } else { 0 },
+            size: if part.closed_ms.is_some() { part.bytes } else { 0 },
+            ..LedgerStats::default()
+        })
+        .collect();
+    let open = storage.ledgers.last().filter(|part| part.closed_ms.is_none());
+    TopicInternalStats {
+        number_of_entries: storage.entries,
+        total_size: storage.bytes,
+        current_ledger_entries: open.map_or(0, |part| part.entries),
+        current_ledger_size: open.map_or(0, |part| part.bytes),
+        last_ledger_created_timestamp: iso_opt(ledger.map(|_| storage.ledger_created_ms)),
+        pending_add_entries_count: u32::try_from(storage.pending_adds).unwrap_or(u32::MAX),
+        last_confirmed_entry: ledger.map_or(Position::EARLIEST, ManagedLedger::last_confirmed).to_string(),
+        state: match storage.state {
+            WriteState::Open => "LedgerOpened",
+            WriteState::Switching => "CreatingLedger",
+            WriteState::Recovering => "WriteFailed",
+            WriteState::Terminated => "Terminated",
+            WriteState::Closed => "Closed",
+            WriteState::Fenced => "Fenced",
+        }
+        .to_owned(),
+        ledgers,
+        ..TopicInternalStats::default()
+    }
+}
+
+/// Of cursors that are no subscriptions.
+fn system_cursor_stats(ledger: &ManagedLedger, is_meant: fn(&str) -> bool) -> Vec<(String, CursorStats)> {
+    let stats = |(cursor, name): (CursorId, &str)| {
+        let mut stats = CursorStats {
+            cursor_ledger: -1,
+            cursor_ledger_last_entry: -1,
+            state: "NoLedger".to_owned(),
+            number_of_entries_since_first_not_acked_message: ledger.backlog_entries(cursor),
+            ..CursorStats::default()
+        };
+        add_stored(ledger, cursor, true, &mut stats);
+        stats.read_position.clone_from(&stats.mark_delete_position);
+        (name.to_owned(), stats)
+    };
+    ledger.cursors().filter(|(_, name)| is_meant(name)).map(stats).collect()
+}
+
+fn add_stored(ledger: &ManagedLedger, cursor: CursorId, is_durable: bool, stats: &mut CursorStats) {
+    let Some(stored) = ledger.cursor_stats(cursor, MAX_SHOWN_RANGES) else { return };
+    stats.last_ledger_switch_timestamp = Some(iso(stored.switched_ms));
+    stats.mark_delete_position = stored.mark_delete.to_string();
+    if let Some((ledger, last)) = stored.ledger {
+        (stats.cursor_ledger, stats.cursor_ledger_last_entry) = (ledger.0, last.0);
+    }
+    if stored.ledger.is_some() || !is_durable {
+        stats.state = "Open".to_owned();
+    }
+    stats.total_non_contiguous_deleted_messages_range = stored.range_count as u64;
+    // Half open on the left, as the original writes them.
+    let range = |(ledger, first, last): &(LedgerId, i64, i64)| format!("({ledger}:{}..{ledger}:{last}]", first - 1);
+    let ranges: Vec<String> = stored.ranges.iter().map(range).collect();
+    stats.individually_deleted_messages = format!("[{}]", ranges.join(","));
+    stats.properties = stored.properties.into_iter().collect();
+}

@@ -1,0 +1,239 @@
+//! How long writes take and how large entries are, as counts by range.
+
+use std::cell::Cell;
+
+use managed_ledger::ReadCounts;
+
+use super::rates::Rates;
+
+/// Counts by range, of one window of time. Each range ends at its bound, and the last has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Spread<const N: usize> {
+    pub counts: [u32; N],
+    pub sum: u64,
+}
+
+impl<const N: usize> Default for Spread<N> {
+    fn default() -> Self {
+        Self { counts: [0; N], sum: 0 }
+    }
+}
+
+impl<const N: usize> Spread<N> {
+    fn add(&mut self, bounds: &[u64], value: u64) {
+        let range = bounds.iter().position(|bound| value <= *bound).unwrap_or(N - 1);
+        self.counts[range] = self.counts[range].saturating_add(1);
+        self.sum = self.sum.saturating_add(value);
+    }
+
+    pub fn count(&self) -> u64 {
+        self.counts.iter().map(|count| u64::from(*count)).sum()
+    }
+
+    /// Adds what another topic has counted.
+    pub fn merge(&mut self, other: &Self) {
+        for (count, more) in self.counts.iter_mut().zip(other.counts) {
+            *count = count.saturating_add(more);
+        }
+        self.sum = self.sum.saturating_add(other.sum);
+    }
+}
+
+/// The original's ranges, in microseconds.
+const LATENCY_US: [u64; 9] = [500, 1000, 5000, 10_000, 20_000, 50_000, 100_000, 200_000, 1_000_000];
+/// The original's ranges, in bytes.
+const ENTRY_BYTES: [u64; 8] = [128, 512, 1 << 10, 2 << 10, 4 << 10, 16 << 10, 100 << 10, 1 << 20];
+
+/// What the last whole window brought, as the original shows it.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct StorageMetrics {
+    pub write_latency_us: Spread<10>,
+    pub entry_bytes: Spread<9>,
+    /// Entries a second.
+    pub write_rate: f64,
+    /// Entries a second that consumers were given: out of memory, and from bookies.
+    pub cached: ReadRate,
+    pub fetched: ReadRate,
+    /// Entries that consumers were given.
+    pub read: u64,
+    /// Entries that left the cache for want of room.
+    pub evicted: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct ReadRate {
+    pub entries: f64,
+    pub bytes: f64,
+}
+
+impl ReadRate {
+    fn add(&mut self, other: Self) {
+        self.entries += other.entries;
+        self.bytes += other.bytes;
+    }
+}
+
+impl StorageMetrics {
+    /// Adds another topic.
+    pub fn merge(&mut self, other: &Self) {
+        self.write_latency_us.merge(&other.write_latency_us);
+        self.entry_bytes.merge(&other.entry_bytes);
+        self.write_rate += other.write_rate;
+        self.cached.add(other.cached);
+        self.fetched.add(other.fetched);
+        self.read += other.read;
+        self.evicted += other.evicted;
+    }
+}
+
+/// Of a topic that is written or read: one that is not keeps none.
+#[derive(Default)]
+pub(super) struct Storing {
+    latency: Spread<10>,
+    entry_bytes: Spread<9>,
+    rates: Rates<5>,
+    before: ReadCounts,
+    last: StorageMetrics,
+}
+
+impl Storing {
+    pub(super) fn written(&mut self, latency_us: u64, bytes: u64) {
+        self.latency.add(&LATENCY_US, latency_us);
+        self.entry_bytes.add(&ENTRY_BYTES, bytes);
+    }
+
+    /// A window has ended. `written`: entries so far.
+    pub(super) fn roll(&mut self, written: u64, reads: ReadCounts, elapsed_ms: u64) {
+        let present = [written, reads.cached, reads.cached_bytes, reads.fetched, reads.fetched_bytes];
+        self.rates.roll(present, elapsed_ms);
+        let [write_rate, cached, cached_bytes, fetched, fetched_bytes] = self.rates.per_second();
+        self.last = StorageMetrics {
+            write_latency_us: std::mem::take(&mut self.latency),
+            entry_bytes: std::mem::take(&mut self.entry_bytes),
+            write_rate,
+            cached: ReadRate { entries: cached, bytes: cached_bytes },
+            fetched: ReadRate { entries: fetched, bytes: fetched_bytes },
+            read: reads.cached + reads.fetched - self.before.cached - self.before.fetched,
+            evicted: reads.evicted - self.before.evicted,
+        };
+        self.before = reads;
+    }
+
+    pub(super) fn last(&self) -> &StorageMetrics {
+        &self.last
+    }
+}
+
+/// How long publishes took, of all topics of a shard since it began: from when the shard took them to their receipts.
+///
+/// Shared by the topics of one thread, hence the cells.
+#[derive(Debug, Default)]
+pub struct PublishLatencies {
+    counts: [Cell<u64>; PUBLISH_US.len() + 1],
+    sum_us: Cell<u64>,
+    /// When the present window began, and of the one before it.
+    before: Cell<PublishCounts>,
+    recent: Cell<PublishCounts>,
+}
+
+/// Upper bounds in microseconds, close enough together for quantiles.
+pub const PUBLISH_US: [u64; 19] = [
+    100, 200, 350, 500, 700, 1000, 1500, 2000, 3500, 5000, 7000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000,
+    1_000_000, 5_000_000,
+];
+
+impl PublishLatencies {
+    pub(super) fn add(&self, latency_us: u64) {
+        let count = &self.counts[PUBLISH_US.partition_point(|bound| *bound < latency_us)];
+        count.set(count.get() + 1);
+        self.sum_us.set(self.sum_us.get() + latency_us);
+    }
+
+    /// A window has ended.
+    pub(crate) fn roll(&self) {
+        let present = self.read();
+        self.recent.set(present.since(&self.before.replace(present)));
+    }
+
+    /// Of the last whole window.
+    pub(crate) fn recent(&self) -> PublishCounts {
+        self.recent.get()
+    }
+
+    pub(crate) fn read(&self) -> PublishCounts {
+        PublishCounts { counts: std::array::from_fn(|range| self.counts[range].get()), sum_us: self.sum_us.get() }
+    }
+}
+
+/// See [`PublishLatencies`]. The last count is of those beyond all bounds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PublishCounts {
+    pub counts: [u64; PUBLISH_US.len() + 1],
+    pub sum_us: u64,
+}
+
+impl PublishCounts {
+    pub fn merge(&mut self, other: &Self) {
+        self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
+        self.sum_us += other.sum_us;
+    }
+
+    /// What has come since `earlier`.
+    fn since(&self, earlier: &Self) -> Self {
+        Self {
+            counts: std::array::from_fn(|range| self.counts[range].saturating_sub(earlier.counts[range])),
+            sum_us: self.sum_us.saturating_sub(earlier.sum_us),
+        }
+    }
+
+    /// The bound that so large a part of all stayed below, in microseconds; `None` without any.
+    pub fn quantile(&self, part: f64) -> Option<u64> {
+        let all: u64 = self.counts.iter().sum();
+        let wanted = ((all as f64 * part).ceil() as u64).max(1);
+        let mut seen = 0;
+        let range = self.counts.iter().position(|count| {
+            seen += count;
+            seen >= wanted
+        })?;
+        Some(PUBLISH_US[range.min(PUBLISH_US.len() - 1)])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_value_counts_in_the_range_that_ends_at_or_above_it() {
+        let mut storing = Storing::default();
+        for (latency, bytes) in [(1, 1), (500, 128), (501, 129), (1_000_000, 1 << 20), (1_000_001, (1 << 20) + 1)] {
+            storing.written(latency, bytes);
+        }
+        assert_eq!(*storing.last(), StorageMetrics::default(), "the window is not over");
+        let reads = ReadCounts { cached: 30, cached_bytes: 3000, fetched: 6, fetched_bytes: 600, evicted: 2 };
+        storing.roll(5, reads, 60_000);
+        let last = *storing.last();
+        assert_eq!(last.write_latency_us, Spread { counts: [2, 1, 0, 0, 0, 0, 0, 0, 1, 1], sum: 2_001_003 });
+        assert_eq!(last.entry_bytes, Spread { counts: [2, 1, 0, 0, 0, 0, 0, 1, 1], sum: 258 + (2 << 20) + 1 });
+        assert_eq!(
+            (last.cached, last.fetched.entries, last.read, last.evicted),
+            (ReadRate { entries: 0.5, bytes: 50.0 }, 0.1, 36, 2)
+        );
+        storing.roll(5, reads, 60_000);
+        assert_eq!(*storing.last(), StorageMetrics::default(), "nothing since");
+    }
+
+    #[test]
+    fn quantiles_are_the_ends_of_ranges() {
+        let latencies = PublishLatencies::default();
+        assert_eq!(latencies.read().quantile(0.5), None);
+        (0..98).for_each(|_| latencies.add(150));
+        latencies.roll();
+        latencies.add(900);
+        latencies.add(u64::MAX / 2);
+        let all = latencies.read();
+        assert_eq!([0.5, 0.98, 0.99, 1.0].map(|part| all.quantile(part)), [200, 200, 1000, 5_000_000].map(Some));
+        latencies.roll();
+        assert_eq!(latencies.recent().quantile(0.5), Some(1000));
+    }
+}

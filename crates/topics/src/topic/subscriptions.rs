@@ -1,0 +1,408 @@
+//! Subscriptions of a topic: created for whoever wants one, deleted, forgotten when nobody needs them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use broker_types::{BrokerError, BrokerErrorKind, DelayLimits};
+use managed_ledger::{CursorError, CursorId, InitialPosition as CursorStart, NewCursor, Position, Scanned};
+use rustc_hash::FxHashMap;
+use transactions::TxnId;
+
+use super::looks::Find;
+use super::owners::Owner;
+use super::{Topic, Turn, is_reserved};
+use crate::consuming::{ConsumerHandle, NewConsumer, SubscriptionStart};
+use crate::mailbox::{Reply, SubscriptionRequest, TopicRequest};
+use crate::outbound::AckReceipt;
+use crate::producing::{NewProducer, ProducerOutcome};
+use crate::subscription::{DispatchLimits, Subscription};
+
+/// A request that goes on as soon as its subscription is there.
+pub(super) enum Joining {
+    Consumer {
+        request: Box<NewConsumer>,
+        reply: Reply<ConsumerHandle>,
+    },
+    /// A producer that wants the subscription to hold what it will send.
+    Producer {
+        request: Box<NewProducer>,
+        reply: Reply<ProducerOutcome>,
+    },
+}
+
+impl Joining {
+    /// Whoever asked has given up.
+    pub(super) fn is_given_up(&self) -> bool {
+        match self {
+            Joining::Consumer { reply, .. } => reply.is_closed(),
+            Joining::Producer { reply, .. } => reply.is_closed(),
+        }
+    }
+
+    pub(super) fn refuse(self, error: BrokerError) {
+        match self {
+            Joining::Consumer { reply, .. } => drop(reply.send(Err(error))),
+            Joining::Producer { reply, .. } => drop(reply.send(Err(error))),
+        }
+    }
+
+    pub(super) fn resume(self, topic: &mut Topic, turn: &mut Turn<'_>) {
+        match self {
+            // Not as a new request: it has counted against the rate of subscribing already.
+            Joining::Consumer { request, reply } => topic.subscribe(request, reply, turn),
+            Joining::Producer { request, reply } => {
+                topic.request(TopicRequest::CreateProducer { request, reply }, turn)
+            }
+        }
+    }
+}
+
+/// What happens when the managed ledger has done something to a cursor.
+pub(super) enum Waiting {
+    /// The epoch of an exclusive producer is becoming durable.
+    Epoch,
+    Properties {
+        reply: Reply<()>,
+    },
+    /// An acknowledgement wants an answer.
+    Ack(AckReceipt),
+    /// The cursor of this subscription is told what a transaction has acknowledged.
+    Commit {
+        name: Arc<str>,
+        id: TxnId,
+    },
+    /// A cursor of this name is being created.
+    Create {
+        name: Arc<str>,
+        durable: bool,
+        properties: BTreeMap<String, String>,
+        reply: Option<Reply<()>>,
+    },
+    Delete {
+        name: Arc<str>,
+        reply: Reply<()>,
+    },
+    /// The cursor of this subscription goes where somebody seeks.
+    Reset {
+        name: Arc<str>,
+        reply: Reply<()>,
+    },
+    /// The cursor moves on, what is kept with it changes, or what is consumed goes.
+    Moved {
+        reply: Reply<()>,
+    },
+    /// It goes back to a time; then the consumer joins.
+    Join {
+        request: Box<NewConsumer>,
+        reply: Reply<ConsumerHandle>,
+    },
+    Find(Find),
+    Scan {
+        reply: Reply<Scanned>,
+    },
+    Terminate {
+        reply: Reply<Position>,
+    },
+}
+
+/// How long a reader may take to come back after it has moved its subscription.
+const ABANDONED_MS: u64 = 5 * 60 * 1000;
+
+/// Everybody who reads from a topic.
+#[derive(Default)]
+pub(super) struct Consuming {
+    pub subscriptions: FxHashMap<Arc<str>, Subscription>,
+    /// Consumer key to the name of its subscription.
+    pub consumers: FxHashMap<u64, Arc<str>>,
+    /// Durable subscriptions being created, and who wants to join them.
+    pub creating: FxHashMap<Arc<str>, Vec<Joining>>,
+    /// Consumers that came while their subscription was being moved.
+    pub returning: FxHashMap<Arc<str>, Vec<Joining>>,
+}
+
+impl Topic {
+    pub(super) fn add_subscription(
+        &mut self,
+        name: Arc<str>,
+        cursor: CursorId,
+        durable: bool,
+        properties: BTreeMap<String, String>,
+        turn: &mut Turn<'_>,
+    ) {
+        let reader = self.tokens.next(Owner::Dispatch);
+        let limits = self.limits(turn);
+        let mut subscription =
+            Subscription::new(self.key, self.partition, name.clone(), cursor, reader, durable, limits);
+        subscription.properties = properties;
+        subscription.shown_as = self.ledger.shown_as();
+        self.consuming.subscriptions.insert(name, subscription);
+        self.set_dispatch_rates(turn);
+    }
+
+    pub(super) fn limits(&self, turn: &Turn<'_>) -> DispatchLimits {
+        let (config, policies) = (&turn.env.config, &self.policies);
+        // Where nothing is kept, nothing waits for an acknowledgement.
+        let is_kept = self.ledger.managed().is_some();
+        let unacked = |limit: Option<u32>| limit.filter(|_| is_kept).map_or(u64::MAX, u64::from);
+        let delayed = policies.delayed_delivery;
+        let tick_ms = delayed.tick.as_millis() as u64;
+        let delays = match config.delayed_delivery {
+            Some(limits) if limits.tick_ms == tick_ms || limits.early_ms == 0 => DelayLimits { tick_ms, ..limits },
+            Some(_) | None => DelayLimits { early_ms: tick_ms, tick_ms },
+        };
+        DispatchLimits {
+            read_entries: config.dispatcher_max_read_entries,
+            round_robin_entries: config.dispatcher_max_round_robin_entries,
+            unacked_per_consumer: unacked(policies.max_unacked_per_consumer),
+            unacked_per_subscription: unacked(policies.max_unacked_per_subscription),
+            max_consumers: policies.max_consumers_per_subscription.map_or(usize::MAX, |max| max as usize),
+            // Nothing that was sent before waits for an acknowledgement, and what comes now would be lost.
+            failover_delay_ms: if is_kept { config.active_consumer_failover_delay.as_millis() as u64 } else { 0 },
+            failover_by_hash: config.active_consumer_failover_by_hash,
+            ring_points: config.key_shared_ring_points,
+            look_ahead_per_consumer: config.key_shared_look_ahead_per_consumer,
+            look_ahead_per_subscription: config.key_shared_look_ahead_per_subscription,
+            // What is not kept cannot wait.
+            delays: (delayed.is_on && is_kept).then_some(delays),
+        }
+    }
+
+    /// Whether there may be one more subscription.
+    pub(super) fn check_room_for_subscription(&self) -> Result<(), BrokerError> {
+        let max = self.policies.max_subscriptions;
+        if max.is_some_and(|max| self.consuming.subscriptions.len() + self.consuming.creating.len() >= max as usize) {
+            let message = format!("Exceed the maximum number of subscriptions of the topic: {}", self.name);
+            return refused(BrokerErrorKind::NotAllowed, message);
+        }
+        Ok(())
+    }
+
+    /// Creates a subscription for somebody, unless it is being created already.
+    pub(super) fn create_for(&mut self, new: NewCursor, joining: Joining, turn: &mut Turn<'_>) {
+        let name: Arc<str> = new.name.as_str().into();
+        if let Some(others) = self.consuming.creating.get_mut(&name) {
+            return others.push(joining);
+        }
+        self.consuming.creating.insert(name.clone(), vec![joining]);
+        let properties = new.cursor_properties.iter().cloned().collect();
+        let token = self.token(Waiting::Create { name, durable: new.durable, properties, reply: None });
+        self.ledger.create_cursor(turn.now, new, token, turn.effects);
+    }
+
+    /// Creates a producer, and before that the subscription it asks for (so that nothing it sends is trimmed unread).
+    pub(super) fn create_producer_with_subscription(
+        &mut self,
+        request: Box<NewProducer>,
+        reply: Reply<ProducerOutcome>,
+        turn: &mut Turn<'_>,
+    ) {
+        if let Some(mark_delete) = self.behind_message_to_read() {
+            return self.read_first_message(mark_delete, Some(Joining::Producer { request, reply }), turn);
+        }
+        if let Err(error) = self.check_producer(&request).and_then(|()| self.check_backlog(turn.now)) {
+            return drop(reply.send(Err(error)));
+        }
+        match self.has_to_wait(&request, turn) {
+            Ok(false) => {}
+            Ok(true) => return self.wait_for_sequences(Joining::Producer { request, reply }),
+            Err(error) => return drop(reply.send(Err(error))),
+        }
+        let is_kept = self.ledger.managed().is_some();
+        let missing = |name: &&str| is_kept && !self.consuming.subscriptions.contains_key(*name);
+        let wanted = request.initial_subscription.as_deref().filter(missing);
+        let Some(name) = wanted else { return self.admit_producer(request, reply, turn) };
+        if name.trim().is_empty() || is_reserved(name) {
+            let message = format!("initial subscription name `{name}` is not allowed");
+            return drop(reply.send(refused(BrokerErrorKind::NotAllowed, message)));
+        }
+        if let Err(error) = self.check_room_for_subscription() {
+            return drop(reply.send(Err(error)));
+        }
+        let new = NewCursor {
+            name: name.to_owned(),
+            initial: CursorStart::Earliest,
+            durable: true,
+            properties: Vec::new(),
+            cursor_properties: Vec::new(),
+        };
+        self.create_for(new, Joining::Producer { request, reply }, turn);
+    }
+
+    /// Creates a durable subscription for nobody; its first message is the one at `start.position`.
+    pub(super) fn create_subscription(
+        &mut self,
+        name: &str,
+        start: SubscriptionStart,
+        reply: Reply<()>,
+        turn: &mut Turn<'_>,
+    ) {
+        if self.consuming.subscriptions.contains_key(name) || self.consuming.creating.contains_key(name) {
+            return drop(reply.send(refused(BrokerErrorKind::AlreadyExists, "Subscription already exists for topic")));
+        }
+        if name.trim().is_empty() || is_reserved(name) {
+            let message = format!("subscription name `{name}` is not allowed");
+            return drop(reply.send(refused(BrokerErrorKind::InvalidArgument, message)));
+        }
+        if let Err(error) = self.check_room_for_subscription() {
+            return drop(reply.send(Err(error)));
+        }
+        let initial = match start.position {
+            Position::EARLIEST => CursorStart::Earliest,
+            Position::LATEST => CursorStart::Latest,
+            position => CursorStart::After(self.ledger.preceding(self.ledger.at_or_after(position))),
+        };
+        let new = NewCursor {
+            name: name.to_owned(),
+            initial,
+            durable: true,
+            properties: Vec::new(),
+            cursor_properties: start.properties.clone().into_iter().collect(),
+        };
+        let name: Arc<str> = name.into();
+        self.consuming.creating.insert(name.clone(), Vec::new());
+        let create = Waiting::Create { name, durable: true, properties: start.properties, reply: Some(reply) };
+        let token = self.token(create);
+        self.ledger.create_cursor(turn.now, new, token, turn.effects);
+    }
+
+    /// What somebody asks of a subscription that exists.
+    pub(super) fn subscription_request(&mut self, name: &Arc<str>, request: SubscriptionRequest, turn: &mut Turn<'_>) {
+        match request {
+            SubscriptionRequest::Delete { force, reply } => self.delete_subscription(name, force, reply, turn),
+            SubscriptionRequest::Seek { to, reply } => self.seek(name, to, reply, turn),
+            SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, reply, turn),
+            SubscriptionRequest::SkipAll { reply } => self.skip_all(name, reply, turn),
+            SubscriptionRequest::Expire { expiry, reply } => self.expire(name, expiry, reply, turn),
+            SubscriptionRequest::Peek { n, reply } => self.peek(name, n, reply, turn),
+            SubscriptionRequest::Properties { reply } => {
+                let properties =
+                    self.consuming.subscriptions.get(name).map(|subscription| subscription.properties.clone());
+                drop(reply.send(Ok(properties.unwrap_or_default())));
+            }
+            SubscriptionRequest::SetProperties { properties, reply } => {
+                let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+                let cursor = subscription.cursor;
+                subscription.properties.clone_from(&properties);
+                let token = self.token(Waiting::Moved { reply });
+                self.ledger.set_subscription_properties(turn.now, cursor, &properties, token, turn.effects);
+            }
+            SubscriptionRequest::EndTransaction { id, outcome, oldest, reply } => {
+                self.end_on_subscription(name, id, outcome, oldest, reply, turn);
+            }
+            SubscriptionRequest::PendingAcks { reply } => drop(reply.send(Ok(self.pending_ack_stats(name)))),
+            SubscriptionRequest::PendingAckLog { reply } => self.ack_log_stats(name, reply, turn.now),
+            SubscriptionRequest::MessageState { position, index, reply } => {
+                drop(reply.send(Ok(self.message_state(name, position, index))));
+            }
+            SubscriptionRequest::Scan { from, max_entries, reply } => self.scan(name, from, max_entries, reply, turn),
+        }
+    }
+
+    pub(super) fn cursor_created(&mut self, token: u64, result: Result<CursorId, CursorError>, turn: &mut Turn<'_>) {
+        let Some(Waiting::Create { name, durable, properties, reply }) = self.waiting.remove(&token) else { return };
+        let waiting = self.consuming.creating.remove(&name).unwrap_or_default();
+        match result {
+            Ok(cursor) => {
+                self.add_subscription(name.clone(), cursor, durable, properties, turn);
+                tracing::info!(topic = %self.name, subscription = %name, durable, "subscription created");
+                reply.into_iter().for_each(|reply| drop(reply.send(Ok(()))));
+                for joining in waiting {
+                    joining.resume(self, turn);
+                }
+                self.drop_unused(&name, turn);
+            }
+            Err(error) => {
+                let error = cursor_error(&error);
+                reply.into_iter().for_each(|reply| drop(reply.send(Err(error.clone()))));
+                waiting.into_iter().for_each(|joining| joining.refuse(error.clone()));
+            }
+        }
+    }
+
+    fn delete_subscription(&mut self, name: &Arc<str>, force: bool, reply: Reply<()>, turn: &mut Turn<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
+        if !force && !subscription.consumers().is_empty() {
+            let message = "Subscription has active connected consumers";
+            return drop(reply.send(refused(BrokerErrorKind::PreconditionFailed, message)));
+        }
+        self.delete_cursor(name, reply, turn);
+    }
+
+    pub(super) fn delete_cursor(&mut self, name: &Arc<str>, reply: Reply<()>, turn: &mut Turn<'_>) {
+        self.disconnect_consumers(name, turn);
+        // A non-durable one went with its last consumer.
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return drop(reply.send(Ok(()))) };
+        subscription.deleting = true;
+        let cursor = subscription.cursor;
+        let token = self.token(Waiting::Delete { name: name.clone(), reply });
+        self.ledger.delete_cursor(cursor, token, turn.effects);
+    }
+
+    pub(super) fn cursor_deleted(&mut self, token: u64, result: Result<(), CursorError>, turn: &mut Turn<'_>) {
+        let Some(Waiting::Delete { name, reply }) = self.waiting.remove(&token) else { return };
+        match &result {
+            Ok(()) | Err(CursorError::NotFound) => self.remove_with_ack_log(&name, reply, turn.now),
+            Err(error) => {
+                if let Some(subscription) = self.consuming.subscriptions.get_mut(&name) {
+                    subscription.deleting = false;
+                }
+                drop(reply.send(Err(cursor_error(error))));
+            }
+        }
+    }
+
+    pub(super) fn remove_subscription(&mut self, name: &Arc<str>) {
+        if let Some(gone) = self.consuming.subscriptions.remove(name) {
+            self.ledger.forget_reader(gone.reader);
+            self.measures.counters.messages_out_before += gone.counters.messages_out;
+            self.measures.counters.bytes_out_before += gone.counters.bytes_out;
+        }
+    }
+
+    /// A non-durable subscription whose reader has moved it and not come back goes, too.
+    pub(super) fn drop_abandoned(&mut self, turn: &mut Turn<'_>) {
+        let now_ms = turn.now.monotonic_ms;
+        let is_old = |subscription: &Subscription| {
+            subscription.abandoned_ms.is_some_and(|since_ms| now_ms.saturating_sub(since_ms) > ABANDONED_MS)
+        };
+        let old: Vec<Arc<str>> = self
+            .consuming
+            .subscriptions
+            .iter()
+            .filter(|(_, subscription)| is_old(subscription))
+            .map(|(name, _)| name.clone())
+            .collect();
+        old.iter().for_each(|name| self.drop_unused(name, turn));
+    }
+
+    /// A non-durable subscription goes with its last consumer.
+    pub(super) fn drop_unused(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        if !subscription.consumers().is_empty() || subscription.expected > 0 {
+            return;
+        }
+        // Nobody reads: the cache need not wait.
+        self.ledger.forget_reader(subscription.reader);
+        if !subscription.durable {
+            let cursor = subscription.cursor;
+            let token = self.tokens.next(Owner::Requests);
+            self.ledger.delete_cursor(cursor, token, turn.effects);
+            self.remove_subscription(name);
+        }
+    }
+}
+
+pub(super) fn refused<T>(kind: BrokerErrorKind, message: impl Into<String>) -> Result<T, BrokerError> {
+    Err(BrokerError::new(kind, message))
+}
+
+pub(super) fn cursor_error(error: &CursorError) -> BrokerError {
+    let kind = match error {
+        CursorError::Exists { .. } => BrokerErrorKind::AlreadyExists,
+        CursorError::Metadata { source, .. } if source.is_invalid_path() => BrokerErrorKind::NotAllowed,
+        CursorError::NotFound => BrokerErrorKind::SubscriptionNotFound,
+        CursorError::Fenced { .. } | CursorError::Closed => BrokerErrorKind::ServiceNotReady,
+        _ => BrokerErrorKind::Metadata,
+    };
+    BrokerError::new(kind, error.to_string())
+}

@@ -1,0 +1,197 @@
+//! Holds a topic's traffic to the rates in force.
+//!
+//! Publishing is held up at the doors, where the socket can wait: they are told the limits of each producer. Dispatching is held
+//! up here, one subscription at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::rates::{Attempts, Limit, Rate, Rates};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, is_system};
+use policies::{DispatchRate, Effective};
+
+use super::{Topic, Turn};
+use crate::consuming::NewConsumer;
+use crate::outbound::Outgoing;
+
+/// What a topic under limits keeps.
+pub(super) struct Throttling {
+    publish: Arc<Limit>,
+    dispatch: Arc<Limit>,
+    subscribing: Attempts,
+    /// What its producers are under, as their doors have been told.
+    of_producers: Arc<[Arc<Limit>]>,
+}
+
+impl Default for Throttling {
+    fn default() -> Self {
+        let [publish, dispatch] = [Rates::NONE; 2].map(|rates| Arc::new(Limit::new(rates)));
+        Self { publish, dispatch, subscribing: Attempts::new(None), of_producers: [].into() }
+    }
+}
+
+/// The rates in force for a topic: of its policies where they limit anything, else what the broker is set to.
+#[derive(Debug, PartialEq)]
+struct InForce {
+    publish: Rates,
+    dispatch: DispatchRates,
+    subscribe: Option<Rate>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct DispatchRates {
+    rates: Rates,
+    /// On top of what is published.
+    is_relative: bool,
+}
+
+impl InForce {
+    fn of(policies: &Effective, config: &BrokerConfig) -> Self {
+        let publish = policies.publish_rate.map(|rate| Rates {
+            messages: Rate::per_second(rate.publish_throttling_rate_in_msg.into()),
+            bytes: Rate::per_second(rate.publish_throttling_rate_in_byte),
+        });
+        let subscribe = policies.subscribe_rate.and_then(|rate| {
+            Rate::new(rate.subscribe_throttling_rate_per_consumer.into(), rate.rate_period_in_second.into())
+        });
+        Self {
+            publish: publish.unwrap_or(config.rates.publish_per_topic),
+            dispatch: DispatchRates::of(policies.dispatch_rate, config.rates.dispatch_per_topic, config),
+            subscribe: subscribe.or(config.rates.subscribe),
+        }
+    }
+
+    fn is_limited(&self) -> bool {
+        self.publish.is_limited() || self.dispatch.rates.is_limited() || self.subscribe.is_some()
+    }
+}
+
+impl DispatchRates {
+    /// `default`: where no policy says anything.
+    fn of(policy: Option<DispatchRate>, default: Rates, config: &BrokerConfig) -> Self {
+        match policy {
+            Some(policy) => {
+                let rate = |count| Rate::new(count, policy.rate_period_in_second.into());
+                let messages = rate(policy.dispatch_throttling_rate_in_msg.into());
+                let bytes = rate(policy.dispatch_throttling_rate_in_byte);
+                Self { rates: Rates { messages, bytes }, is_relative: policy.relative_to_publish_rate }
+            }
+            None => Self { rates: default, is_relative: config.rates.dispatch_is_relative },
+        }
+    }
+
+    fn of_subscription(name: &str, policies: &Effective, config: &BrokerConfig) -> Self {
+        Self::of(policies.dispatch_rate_of(name), config.rates.dispatch_per_subscription, config)
+    }
+
+    /// `published`: messages and bytes a second.
+    fn with(self, published: (f64, f64)) -> Rates {
+        let Rates { messages, bytes } = self.rates;
+        match self.is_relative {
+            true => Rates {
+                messages: messages.map(|rate| rate.plus(published.0)),
+                bytes: bytes.map(|rate| rate.plus(published.1)),
+            },
+            false => self.rates,
+        }
+    }
+}
+
+impl Turn<'_> {
+    /// As limits are kept.
+    pub(super) fn time(&self) -> Duration {
+        Duration::from_millis(self.now.monotonic_ms)
+    }
+}
+
+impl Topic {
+    /// Puts in force what policies and settings say now. What is owed stays, and whoever rests longer than he now has to goes on.
+    pub(super) fn set_rates(&mut self, turn: &mut Turn<'_>) {
+        let in_force = InForce::of(&self.policies, &turn.env.config);
+        let [all, group] = [&turn.env.limits, &self.group];
+        let shares = [&all.publish, &all.dispatch, &group.publish, &group.dispatch].into_iter().any(Option::is_some);
+        let per_subscription = self.policies.subscription_dispatch_rate.is_some()
+            || !self.policies.subscription_dispatch_rates.is_empty()
+            || turn.env.config.rates.dispatch_per_subscription.is_limited();
+        let is_limited = (in_force.is_limited() || per_subscription || shares) && !is_system(&self.name);
+        if !is_limited && self.throttling.is_none() {
+            return;
+        }
+        let throttling = self.throttling.get_or_insert_default();
+        throttling.publish.set(turn.time(), in_force.publish);
+        throttling.subscribing.set(in_force.subscribe);
+        let mut limits: Vec<Arc<Limit>> = [&all.publish, &group.publish].into_iter().flatten().cloned().collect();
+        // It counts how often somebody had to wait, for whatever limit.
+        if in_force.publish.is_limited() || !limits.is_empty() {
+            limits.push(throttling.publish.clone());
+        }
+        if limits.len() + throttling.of_producers.len() > 0 {
+            throttling.of_producers = limits.into();
+            for producer in self.publishing.producers.values() {
+                let limits = throttling.of_producers.clone();
+                turn.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
+            }
+        }
+        self.set_dispatch_rates(turn);
+    }
+
+    /// The same for subscriptions alone: there is another, or what is published has changed.
+    pub(super) fn set_dispatch_rates(&mut self, turn: &mut Turn<'_>) {
+        // What is not kept cannot wait.
+        let Some(throttling) = self.throttling.as_ref().filter(|_| self.ledger.managed().is_some()) else { return };
+        let now = turn.time();
+        let in_force = InForce::of(&self.policies, &turn.env.config);
+        let [messages, bytes, ..] = self.measures.rates.per_second();
+        let rates = in_force.dispatch.with((messages, bytes));
+        throttling.dispatch.set(now, rates);
+        let shared = [&turn.env.limits.dispatch, &self.group.dispatch].into_iter().flatten();
+        let shared: Vec<Arc<Limit>> =
+            shared.chain(rates.is_limited().then_some(&throttling.dispatch)).cloned().collect();
+        for (name, subscription) in &mut self.consuming.subscriptions {
+            let own = DispatchRates::of_subscription(name, &self.policies, &turn.env.config).with((messages, bytes));
+            subscription.set_rates(now, own, &shared);
+        }
+        self.dirty = true;
+    }
+
+    /// Of a producer that has just come.
+    pub(super) fn tell_limits(&self, producer: u64, turn: &mut Turn<'_>) {
+        let Some(throttling) = self.throttling.as_ref().filter(|own| !own.of_producers.is_empty()) else { return };
+        if let Some(producer) = self.publishing.producers.get(&producer) {
+            let limits = throttling.of_producers.clone();
+            turn.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
+            // Before the client hears that it may send.
+            turn.out.say_now(producer.slot);
+        }
+    }
+
+    /// How often a producer had to wait.
+    pub(super) fn publish_waits(&self) -> u64 {
+        self.throttling.as_ref().map_or(0, |throttling| throttling.publish.waits())
+    }
+
+    /// Whether the consumer may subscribe once more.
+    pub(super) fn check_subscribe_rate(&mut self, who: &NewConsumer, turn: &Turn<'_>) -> Result<(), BrokerError> {
+        let Some(throttling) = self.throttling.as_mut().filter(|_| self.ledger.managed().is_some()) else {
+            return Ok(());
+        };
+        let host = who.peer.address.rsplit_once(':').map(|(host, _)| host);
+        if throttling.subscribing.allow(turn.time(), &(host, &who.name, who.consumer_id)) {
+            return Ok(());
+        }
+        tracing::warn!(topic = %self.name, subscription = %who.subscription, consumer = %who.name, address = %who.peer.address,
+            "a consumer subscribes too often");
+        let message = "Subscribe limited by subscribe rate limit per consumer.";
+        Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))
+    }
+
+    /// Asks for a call when the first subscription that rests may go on.
+    pub(super) fn call_for_rested(&mut self, turn: &Turn<'_>) {
+        if self.throttling.is_some() {
+            let now = turn.time();
+            let throttles = self.consuming.subscriptions.values().filter_map(|one| one.throttle.as_ref());
+            let next = throttles.filter_map(|throttle| throttle.rests_until(now)).min();
+            self.call_at(next.map(|until| until.as_millis() as u64 + 1));
+        }
+    }
+}

@@ -1,0 +1,280 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+
+use super::*;
+
+fn id(sequence: u64) -> TxnId {
+    TxnId::new(0, sequence)
+}
+
+/// `m1`: a message of transaction 1; `c1`, `a1`: markers that commit and abort it. Ten entries are a ledger.
+fn read(log: &str) -> Buffer {
+    let mut buffer = Buffer::default();
+    for (at, entry) in log.split_whitespace().enumerate() {
+        let (kind, sequence) = entry.split_at(1);
+        let id = id(sequence.parse().unwrap());
+        let role = match kind {
+            "m" => Role::Message(id),
+            "c" => Role::Marker(id, Outcome::Committed),
+            "a" => Role::Marker(id, Outcome::Aborted),
+            other => panic!("no entry is called `{other}`"),
+        };
+        buffer.stored(role, place(at));
+    }
+    buffer
+}
+
+fn place(at: usize) -> Position {
+    Position::new(at as i64 / 10, at as i64 % 10)
+}
+
+#[test]
+fn readers_stop_before_what_is_open_and_never_see_what_is_aborted() {
+    let check = |log: &str, stops_at: Option<usize>, hidden: &[u64]| {
+        let buffer = read(log);
+        assert_eq!(buffer.first_open(), stops_at.map(place), "{log}");
+        let found: Vec<u64> = buffer.aborted().map(|(id, _)| id.sequence).collect();
+        assert_eq!(found, hidden, "{log}");
+        assert!(hidden.iter().all(|sequence| buffer.is_aborted(id(*sequence))));
+    };
+    check("", None, &[]);
+    check("m1 m1 m2", Some(0), &[]);
+    check("m1 m2 c1", Some(1), &[]);
+    check("m1 m2 c2", Some(0), &[]);
+    check("m1 m2 c2 c1", None, &[]);
+    check("m1 m2 a1 c2", None, &[1]);
+    check("c1 a2", None, &[2]);
+    // What brokers of the original may have let in behind a marker.
+    check("m1 c1 m1", None, &[]);
+    check("m1 a1 m1", None, &[1]);
+    check("m1 c1 m1 a1", None, &[]);
+    check("m1 a1 m1 c1", None, &[1]);
+}
+
+#[test]
+fn ends_are_written_once_and_never_turned_round() {
+    use Ending::{Contradicts, Done, Wait, Write};
+    use Outcome::{Aborted, Committed};
+    // What is in the log, an end that is on its way, and what follows from two requests for transaction 1.
+    for (log, under_way, on_commit, on_abort) in [
+        ("", None, Write, Write),
+        ("m1", None, Write, Write),
+        ("m1", Some(Committed), Wait, Contradicts),
+        ("m1", Some(Aborted), Contradicts, Wait),
+        ("m1 c1", None, Done, Contradicts),
+        ("m1 a1", None, Contradicts, Done),
+    ] {
+        let buffer = || {
+            let mut buffer = read(log);
+            if let Some(outcome) = under_way {
+                assert_eq!(buffer.end(id(1), outcome, None), Write);
+                assert_eq!(buffer.admit(id(1)), Err(HasEnded(id(1))), "behind the marker it would be too late");
+            }
+            buffer
+        };
+        assert_eq!(buffer().end(id(1), Committed, None), on_commit, "{log}, {under_way:?}: commit");
+        assert_eq!(buffer().end(id(1), Aborted, None), on_abort, "{log}, {under_way:?}: abort");
+    }
+    let mut failed = read("m1");
+    failed.end(id(1), Committed, None);
+    failed.marker_failed(id(1));
+    assert_eq!((failed.admit(id(1)), failed.end(id(1), Committed, None)), (Ok(()), Write));
+}
+
+#[test]
+fn what_its_coordinator_has_no_more_is_to_be_aborted() {
+    let mut buffer = read("m1 m3 m5");
+    assert_eq!(buffer.forsaken(), None);
+    assert_eq!(buffer.end(id(5), Outcome::Committed, Some(3)), Ending::Write);
+    assert_eq!(buffer.forsaken(), Some(id(1)));
+    assert_eq!(buffer.end(id(1), Outcome::Aborted, None), Ending::Write);
+    assert_eq!(buffer.forsaken(), None, "it is under way");
+    assert_eq!(buffer.admit(id(2)), Err(HasEnded(id(2))), "whoever it is, it is over");
+    assert_eq!(buffer.end(id(2), Outcome::Committed, Some(1)), Ending::Done, "a late command");
+    assert_eq!(buffer.admit(TxnId::new(1, 2)), Ok(()), "another coordinator's");
+}
+
+#[test]
+fn aborted_ones_are_known_as_long_as_the_log_has_something_of_them() {
+    // The marker of 1 is in ledger 0; a late message of 2 and the marker of 3 are in ledger 1.
+    let mut buffer = read("m1 m2 a1 a2 m3 m3 m3 m3 m3 m3 m2 a3");
+    buffer.trimmed(1);
+    assert_eq!([1, 2, 3].map(|sequence| buffer.is_aborted(id(sequence))), [false, true, true]);
+    buffer.trimmed(2);
+    assert_eq!(buffer.aborted().len(), 0);
+}
+
+#[test]
+fn a_million_aborted_transactions_fit_into_16_mib() {
+    let mut buffer = Buffer::default();
+    for sequence in 0..1_000_000u64 {
+        let id = TxnId::new(sequence % 16, sequence / 16 * 100);
+        let position = Position::new(sequence as i64 / 50_000, sequence as i64 % 50_000);
+        buffer.stored(Role::Message(id), position);
+        buffer.stored(Role::Marker(id, Outcome::Aborted), position.max(Position::new(0, 1)));
+    }
+    assert_eq!(buffer.aborted().len(), 1_000_000);
+    assert!(buffer.bytes() <= 16 << 20, "{} bytes", buffer.bytes());
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Publish(u64),
+    /// Even ones are committed, odd ones aborted. The command may come early, late and more than once.
+    End(u64),
+    /// So many entries on their way become durable.
+    Confirm(usize),
+    Snapshot,
+    /// So many entries on their way become durable, and nobody hears of it.
+    Crash(usize),
+}
+
+/// A topic whose owner crashes, and all that is true about it.
+#[derive(Default)]
+struct Topic {
+    buffer: Buffer,
+    log: Vec<Role>,
+    under_way: Vec<Role>,
+    /// The snapshot, and how much of the log it covers.
+    snapshot: (Vec<(TxnId, Position)>, usize),
+    /// The client has asked for its end.
+    ended: BTreeSet<u64>,
+}
+
+fn outcome(sequence: u64) -> Outcome {
+    if sequence.is_multiple_of(2) { Outcome::Committed } else { Outcome::Aborted }
+}
+
+impl Topic {
+    fn step(&mut self, step: &Step) {
+        match step {
+            Step::Publish(sequence) => {
+                // A client sends nothing after it has committed; it may do so while its coordinator aborts.
+                let is_over = self.ended.contains(sequence) && outcome(*sequence) == Outcome::Committed;
+                if !is_over && self.buffer.admit(id(*sequence)).is_ok() {
+                    self.under_way.push(Role::Message(id(*sequence)));
+                }
+            }
+            Step::End(sequence) => self.end(*sequence, None),
+            Step::Confirm(count) => {
+                for role in self.arrive(*count) {
+                    self.buffer.stored(role.0, role.1);
+                }
+            }
+            Step::Snapshot => {
+                let until =
+                    self.buffer.first_open().map_or(self.log.len(), |first| (first.ledger * 10 + first.entry) as usize);
+                self.snapshot = (self.buffer.aborted().collect(), until);
+            }
+            Step::Crash(count) => {
+                self.arrive(*count);
+                self.under_way.clear();
+                self.buffer = Buffer::restore(self.snapshot.0.clone());
+                for (at, role) in self.log.iter().enumerate().skip(self.snapshot.1) {
+                    self.buffer.stored(*role, place(at));
+                }
+            }
+        }
+    }
+
+    fn end(&mut self, sequence: u64, oldest: Option<u64>) {
+        self.ended.insert(sequence);
+        match self.buffer.end(id(sequence), outcome(sequence), oldest) {
+            Ending::Write => self.under_way.push(Role::Marker(id(sequence), outcome(sequence))),
+            Ending::Wait | Ending::Done => {}
+            Ending::Contradicts => panic!("nobody asked for another end of {sequence}"),
+        }
+    }
+
+    fn arrive(&mut self, count: usize) -> Vec<(Role, Position)> {
+        let count = count.min(self.under_way.len());
+        let from = self.log.len();
+        self.log.extend(self.under_way.drain(..count));
+        self.log[from..].iter().enumerate().map(|(at, role)| (*role, place(from + at))).collect()
+    }
+
+    /// What the whole log says, read by somebody who has all the time and memory of the world.
+    fn check(&self) {
+        let mut ends: BTreeMap<TxnId, Outcome> = BTreeMap::new();
+        for role in &self.log {
+            if let Role::Marker(id, outcome) = role {
+                ends.entry(*id).or_insert(*outcome);
+            }
+        }
+        let is_open = |role: &Role| matches!(role, Role::Message(id) if !ends.contains_key(id));
+        assert_eq!(self.buffer.first_open(), self.log.iter().position(is_open).map(place), "{:?}", self.log);
+        for (id, outcome) in ends {
+            assert_eq!(self.buffer.is_aborted(id), outcome == Outcome::Aborted, "{id} in {:?}", self.log);
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn whatever_happens_it_says_what_the_log_says(steps in prop::collection::vec(prop_oneof![
+        6 => (0u64..8).prop_map(Step::Publish),
+        3 => (0u64..8).prop_map(Step::End),
+        6 => (1usize..4).prop_map(Step::Confirm),
+        1 => Just(Step::Snapshot),
+        1 => (0usize..4).prop_map(Step::Crash),
+    ], 0..80)) {
+        let mut topic = Topic::default();
+        for step in &steps {
+            topic.step(step);
+            topic.check();
+        }
+        // Whatever was forgotten or lost: when its coordinator has nothing left, nobody waits.
+        topic.end(100, Some(100));
+        topic.step(&Step::Confirm(usize::MAX));
+        while let Some(forsaken) = topic.buffer.forsaken() {
+            topic.end(forsaken.sequence, None);
+            topic.step(&Step::Confirm(usize::MAX));
+        }
+        prop_assert_eq!(topic.buffer.first_open(), None);
+    }
+
+    #[test]
+    fn segments_lose_no_transaction(
+        aborts in 1u64..60, capacity in 1usize..8, written in prop::collection::vec(any::<bool>(), 60),
+    ) {
+        let mut segments = Segments::new(capacity);
+        for sequence in 0..aborts {
+            let full = segments.aborted(id(sequence), place(sequence as usize)).map(|segment| segment.sequence);
+            if let Some(full) = full && written[full as usize] {
+                segments.written(full, Position::new(99, full as i64));
+            }
+        }
+        let (listed, rest) = segments.index();
+        prop_assert!(listed.is_sorted_by_key(|one| one.sequence));
+        prop_assert_eq!(listed.len() * capacity + rest.count(), aborts as usize);
+        let restored = Segments::restore(capacity, listed.to_vec(), segments.index().1.collect());
+        prop_assert!(restored.index().1.eq(segments.index().1));
+        let deleted = segments.trimmed(2);
+        prop_assert!(deleted.iter().all(|one| one.last_marker.ledger < 2));
+        prop_assert!(segments.index().0.iter().all(|one| one.last_marker.ledger >= 2));
+    }
+}
+
+#[test]
+fn the_abort_of_a_late_message_hides_nothing_that_was_committed() {
+    let id = TxnId::new(0, 1);
+    let log = [
+        Role::Message(id),
+        Role::Marker(id, Outcome::Committed),
+        Role::Message(id),
+        Role::Marker(id, Outcome::Aborted),
+    ];
+    // The last marker may still be on its way when the rest has been read.
+    for read in [3, 4] {
+        let mut buffer = Buffer::default();
+        for (entry, role) in (0..).zip(log) {
+            buffer.over_everywhere_below(0, 5 + entry as u64);
+            buffer.stored(role, Position::new(1, entry));
+            if entry + 1 == read {
+                buffer.caught_up();
+            }
+        }
+        assert!(!buffer.is_aborted(id) && !buffer.is_open(id), "{read}");
+    }
+}

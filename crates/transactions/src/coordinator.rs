@@ -1,0 +1,666 @@
+//! Who decides how transactions end.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use pulsar_proto::transaction::{Outcome, TxnId};
+
+use crate::Position;
+
+/// Where the ranges of [`Counters::durations`] end.
+pub const DURATIONS_MS: [u64; 13] =
+    [10, 20, 50, 100, 500, 1000, 5000, 15_000, 30_000, 60_000, 300_000, 1_500_000, 3_000_000];
+
+/// So long after a participant could not be told it is told again.
+const RETRY_MS: u64 = 1000;
+
+/// What the transactions of a coordinator may take in memory. Ending them takes no more.
+const MAX_BYTES: usize = 64 << 20;
+
+/// Estimates of what each takes besides its names.
+const TRANSACTION_BYTES: usize = 1024;
+const PARTICIPANT_BYTES: usize = 128;
+
+/// Keeps the transactions of one coordinator, from the first request to the last participant that knows the end.
+///
+/// | from \ by | a record is durable | it joins a participant | its end is asked for | its time is over | all participants know |
+/// |---|---|---|---|---|---|
+/// | beginning | open; the client hears its id | not found | not found | | |
+/// | open | | a record is written; then the client hears of it | deciding; a record is written | deciding to abort | |
+/// | deciding | telling: participants are told | refused | waits, or is refused if it is the other end | | |
+/// | telling | | refused | the same | | over; a record is written, and the client hears of the end |
+/// | over | forgotten, with all its records | refused | not found | | |
+///
+/// An empty field changes nothing. A participant that cannot be told is told again. When a record cannot be written nobody knows
+/// what is durable: the coordinator is of no use any more, and the next one reads the log.
+///
+/// Invariants: no participant hears of an end that is not durable, and none of two; an id is told once, whatever crashes; a client
+/// hears of an end when every participant has made it durable.
+#[derive(Debug)]
+pub struct Coordinator {
+    id: u64,
+    /// `None`: as many as there may be.
+    max_active: Option<usize>,
+    /// Of the next transaction.
+    next: u64,
+    /// By sequence. The oldest one tells participants what they may forget.
+    transactions: BTreeMap<u64, Transaction>,
+    /// Of these, how many wait for nothing but their last record.
+    over: usize,
+    /// The sum of theirs.
+    bytes: usize,
+    /// When open ones are over, in Unix milliseconds.
+    deadlines: BTreeSet<(u64, u64)>,
+    /// When participants are told again.
+    retries: BTreeSet<(u64, u64)>,
+    /// On the way to the log, in order.
+    writing: VecDeque<Writing>,
+    is_lost: bool,
+    pub counters: Counters,
+}
+
+/// Since the coordinator was made.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    pub created: u64,
+    pub committed: u64,
+    pub aborted: u64,
+    pub timed_out: u64,
+    pub records: u64,
+    /// Transactions by how long they took: up to each of [`DURATIONS_MS`], and longer.
+    pub durations: [u64; DURATIONS_MS.len() + 1],
+}
+
+#[derive(Debug)]
+struct Transaction {
+    owner: Option<Arc<str>>,
+    opened_ms: u64,
+    ttl_ms: u64,
+    participants: BTreeSet<Participant>,
+    /// What it counts against [`MAX_BYTES`].
+    bytes: usize,
+    state: State,
+    /// Not needed any more when it is over.
+    records: Vec<Position>,
+    /// They asked for its end.
+    waiting: Vec<RequestId>,
+}
+
+#[derive(Debug)]
+enum State {
+    Beginning,
+    Open,
+    Deciding(Outcome),
+    Telling {
+        outcome: Outcome,
+        /// Who does not know yet, and whether he is being told.
+        left: BTreeMap<Participant, bool>,
+    },
+    Over(Outcome),
+}
+
+/// Who has something of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Participant {
+    Topic(Arc<str>),
+    Subscription { topic: Arc<str>, name: Arc<str> },
+}
+
+/// Whoever asks gives it, and hears it again with the answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestId(pub u64);
+
+/// On whose behalf something is asked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Caller {
+    /// Somebody who may do everything, or nobody is told apart.
+    Anybody,
+    Role(Arc<str>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    Begin { ttl_ms: u64, owner: Option<Arc<str>> },
+    Join { id: TxnId, caller: Caller, participants: Vec<Participant> },
+    End { id: TxnId, caller: Caller, outcome: Outcome },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    Asked {
+        request: RequestId,
+        what: Request,
+    },
+    /// The oldest record on its way is durable, and lies there.
+    Written(Position),
+    /// The log takes no more, or nobody knows what it took.
+    LogLost,
+    /// A participant was told, or could not be.
+    Told {
+        id: TxnId,
+        participant: Participant,
+        knows: bool,
+    },
+    TimePasses,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// To be written in this order; each is answered by [`Event::Written`] or [`Event::LogLost`].
+    Write(Record),
+    /// To be answered by [`Event::Told`]. `oldest`: every transaction with a smaller sequence is over everywhere.
+    Tell {
+        id: TxnId,
+        participant: Participant,
+        outcome: Outcome,
+        oldest: u64,
+    },
+    Answer {
+        request: RequestId,
+        result: Result<TxnId, Refusal>,
+    },
+    /// These records are not needed any more.
+    Forget(Vec<Position>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("coordinator {coordinator} has {limit} active transactions already")]
+    TooMany { coordinator: u64, limit: usize },
+    #[error("the open transactions of coordinator {coordinator} take {} MiB, which is all that they may: end some", MAX_BYTES >> 20)]
+    Full { coordinator: u64 },
+    /// Also of somebody else.
+    #[error("The transaction with this txdID `{id}`not found ")]
+    NotFound { id: TxnId },
+    #[error("Expect Txn `{id}` to be in {expected} status but it is in {is} status")]
+    WrongStatus { id: TxnId, expected: Status, is: Status },
+    #[error("the log of coordinator {coordinator} has to be read again")]
+    NotReady { coordinator: u64 },
+}
+
+/// What the log says of a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    Open,
+    Committing,
+    Committed,
+    Aborting,
+    Aborted,
+}
+
+impl std::fmt::Display for Status {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(match self {
+            Status::Open => "OPEN",
+            Status::Committing => "COMMITTING",
+            Status::Committed => "COMMITTED",
+            Status::Aborting => "ABORTING",
+            Status::Aborted => "ABORTED",
+        })
+    }
+}
+
+/// What has to be known after a crash.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub id: TxnId,
+    pub written_ms: u64,
+    /// The newest sequence that was given out.
+    pub newest: u64,
+    pub what: Step,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    Begin {
+        opened_ms: u64,
+        ttl_ms: u64,
+        owner: Option<Arc<str>>,
+    },
+    JoinTopics(Vec<Arc<str>>),
+    /// Topic and name.
+    JoinSubscriptions(Vec<(Arc<str>, Arc<str>)>),
+    Move {
+        from: Status,
+        to: Status,
+    },
+}
+
+#[derive(Debug)]
+struct Writing {
+    sequence: u64,
+    what: Written,
+}
+
+/// What happens when a record is durable.
+#[derive(Debug)]
+enum Written {
+    Begin(RequestId),
+    /// The last record of a request has it.
+    Join(Vec<Participant>, Option<RequestId>),
+    Decide,
+    End,
+}
+
+/// Of an open transaction, or one that ends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Active<'a> {
+    pub id: TxnId,
+    pub status: Status,
+    pub owner: Option<&'a str>,
+    pub opened_ms: u64,
+    pub ttl_ms: u64,
+    pub participants: &'a BTreeSet<Participant>,
+}
+
+impl Coordinator {
+    /// Its log is empty, or follows record by record with [`Self::replay`]. `newest`: the newest sequence that is known to have been
+    /// given out, whatever is left of the log.
+    pub fn new(id: u64, max_active: Option<usize>, newest: Option<u64>) -> Coordinator {
+        Coordinator {
+            id,
+            max_active,
+            next: newest.map_or(0, |newest| newest + 1),
+            transactions: BTreeMap::new(),
+            over: 0,
+            bytes: 0,
+            deadlines: BTreeSet::new(),
+            retries: BTreeSet::new(),
+            writing: VecDeque::new(),
+            is_lost: false,
+            counters: Counters::default(),
+        }
+    }
+
+    /// Takes in a record from the log. Returns those that are not needed any more.
+    pub fn replay(&mut self, record: Record, at: Position) -> Vec<Position> {
+        let sequence = record.id.sequence;
+        self.next = self.next.max(record.newest.saturating_add(1)).max(sequence.saturating_add(1));
+        if let Step::Begin { opened_ms, ttl_ms, owner } = record.what {
+            let new = || Transaction::new(owner, opened_ms, ttl_ms, State::Open);
+            let transaction = self.transactions.entry(sequence).or_insert_with(new);
+            transaction.records.push(at);
+            return Vec::new();
+        }
+        let Some(transaction) = self.transactions.get_mut(&sequence) else { return vec![at] };
+        transaction.records.push(at);
+        match (record.what, &transaction.state) {
+            (Step::JoinTopics(topics), State::Open) => {
+                transaction.participants.extend(topics.into_iter().map(Participant::Topic));
+            }
+            (Step::JoinSubscriptions(all), State::Open) => {
+                let participant = |(topic, name)| Participant::Subscription { topic, name };
+                transaction.participants.extend(all.into_iter().map(participant));
+            }
+            (Step::Move { to: Status::Committing, .. }, State::Open) => {
+                transaction.state = State::Deciding(Outcome::Committed);
+            }
+            (Step::Move { to: Status::Aborting, .. }, State::Open) => {
+                transaction.state = State::Deciding(Outcome::Aborted)
+            }
+            (Step::Move { to: Status::Committed, .. }, State::Deciding(Outcome::Committed))
+            | (Step::Move { to: Status::Aborted, .. }, State::Deciding(Outcome::Aborted)) => {
+                return self.transactions.remove(&sequence).map_or_else(Vec::new, |over| over.records);
+            }
+            // The original writes a record before it looks whether it is allowed, and passes over it here.
+            _ => {}
+        }
+        Vec::new()
+    }
+
+    /// The log is read. What was decided is told again: nobody knows who heard it.
+    pub fn recovered(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
+        let mut decided = Vec::new();
+        for (sequence, transaction) in &mut self.transactions {
+            transaction.bytes += transaction.participants.iter().map(Participant::bytes).sum::<usize>();
+            self.bytes += transaction.bytes;
+            match transaction.state {
+                State::Open => drop(self.deadlines.insert((transaction.deadline_ms(), *sequence))),
+                _ => decided.push(*sequence),
+            }
+        }
+        decided.into_iter().for_each(|sequence| self.tell_all(sequence, now_ms, out));
+    }
+
+    /// `now_ms`: Unix time.
+    pub fn on_event(&mut self, now_ms: u64, event: Event, out: &mut Vec<Effect>) {
+        match event {
+            Event::Asked { request, .. } if self.is_lost => {
+                out.push(Effect::Answer { request, result: Err(Refusal::NotReady { coordinator: self.id }) });
+            }
+            _ if self.is_lost => {}
+            Event::Asked { request, what } => {
+                let result = match what {
+                    Request::Begin { ttl_ms, owner } => self.begin(request, ttl_ms, owner, now_ms, out),
+                    Request::Join { id, caller, participants } => {
+                        self.join(request, id, &caller, participants, now_ms, out)
+                    }
+                    Request::End { id, caller, outcome } => self.end(request, id, &caller, outcome, now_ms, out),
+                };
+                match result {
+                    Ok(None) => {}
+                    Ok(Some(id)) => out.push(Effect::Answer { request, result: Ok(id) }),
+                    Err(refusal) => out.push(Effect::Answer { request, result: Err(refusal) }),
+                }
+            }
+            Event::Written(at) => self.written(at, now_ms, out),
+            Event::LogLost => self.log_lost(out),
+            Event::Told { id, participant, knows } => self.told(id, participant, knows, now_ms, out),
+            Event::TimePasses => {
+                while let Some(sequence) = pop_due(&mut self.deadlines, now_ms) {
+                    self.counters.timed_out += 1;
+                    self.decide(sequence, Outcome::Aborted, now_ms, out);
+                }
+                while let Some(sequence) = pop_due(&mut self.retries, now_ms) {
+                    self.tell_left(sequence, out);
+                }
+            }
+        }
+    }
+
+    /// When [`Event::TimePasses`] has something to do.
+    pub fn next_time_ms(&self) -> Option<u64> {
+        let (deadline, retry) = (self.deadlines.first(), self.retries.first());
+        deadline.into_iter().chain(retry).map(|(due, _)| *due).min()
+    }
+
+    fn begin(
+        &mut self,
+        request: RequestId,
+        ttl_ms: u64,
+        owner: Option<Arc<str>>,
+        now_ms: u64,
+        out: &mut Vec<Effect>,
+    ) -> Result<Option<TxnId>, Refusal> {
+        if let Some(limit) = self.max_active.filter(|limit| self.transactions.len() - self.over >= *limit) {
+            return Err(Refusal::TooMany { coordinator: self.id, limit });
+        }
+        let transaction = Transaction::new(owner.clone(), now_ms, ttl_ms, State::Beginning);
+        self.take_room(transaction.bytes)?;
+        let sequence = self.next;
+        self.next += 1;
+        self.transactions.insert(sequence, transaction);
+        let step = Step::Begin { opened_ms: now_ms, ttl_ms, owner };
+        self.write(sequence, step, Written::Begin(request), now_ms, out);
+        Ok(None)
+    }
+
+    fn join(
+        &mut self,
+        request: RequestId,
+        id: TxnId,
+        caller: &Caller,
+        mut participants: Vec<Participant>,
+        now_ms: u64,
+        out: &mut Vec<Effect>,
+    ) -> Result<Option<TxnId>, Refusal> {
+        let transaction = self.find(id, caller)?;
+        if !matches!(transaction.state, State::Open) {
+            return Err(Refusal::WrongStatus { id, expected: Status::Open, is: transaction.status() });
+        }
+        // A request that was lost on its way back comes again.
+        participants.retain(|participant| !transaction.participants.contains(participant));
+        if participants.is_empty() {
+            return Ok(Some(id));
+        }
+        let bytes = participants.iter().map(Participant::bytes).sum();
+        self.take_room(bytes)?;
+        self.find(id, caller)?.bytes += bytes;
+        let (topics, subscriptions): (Vec<_>, Vec<_>) =
+            participants.into_iter().partition(|participant| matches!(participant, Participant::Topic(_)));
+        let is_last = subscriptions.is_empty();
+        if !topics.is_empty() {
+            let names = topics.iter().map(|participant| participant.topic().clone()).collect();
+            let what = Written::Join(topics, is_last.then_some(request));
+            self.write(id.sequence, Step::JoinTopics(names), what, now_ms, out);
+        }
+        if !subscriptions.is_empty() {
+            let names = subscriptions.iter().filter_map(|participant| match participant {
+                Participant::Subscription { topic, name } => Some((topic.clone(), name.clone())),
+                Participant::Topic(_) => None,
+            });
+            let step = Step::JoinSubscriptions(names.collect());
+            self.write(id.sequence, step, Written::Join(subscriptions, Some(request)), now_ms, out);
+        }
+        Ok(None)
+    }
+
+    fn end(
+        &mut self,
+        request: RequestId,
+        id: TxnId,
+        caller: &Caller,
+        outcome: Outcome,
+        now_ms: u64,
+        out: &mut Vec<Effect>,
+    ) -> Result<Option<TxnId>, Refusal> {
+        let transaction = self.find(id, caller)?;
+        match &transaction.state {
+            // Who has heard of the end finds it gone, however fast he asks again.
+            State::Beginning | State::Over(_) => return Err(Refusal::NotFound { id }),
+            State::Open => {
+                transaction.waiting.push(request);
+                self.decide(id.sequence, outcome, now_ms, out);
+            }
+            State::Deciding(is) | State::Telling { outcome: is, .. } if *is == outcome => {
+                transaction.waiting.push(request)
+            }
+            State::Deciding(_) | State::Telling { .. } => {
+                return Err(Refusal::WrongStatus { id, expected: deciding(outcome), is: transaction.status() });
+            }
+        }
+        Ok(None)
+    }
+
+    fn take_room(&mut self, bytes: usize) -> Result<(), Refusal> {
+        if self.bytes + bytes > MAX_BYTES {
+            return Err(Refusal::Full { coordinator: self.id });
+        }
+        self.bytes += bytes;
+        Ok(())
+    }
+
+    /// The transaction, if the caller may know of it.
+    fn find(&mut self, id: TxnId, caller: &Caller) -> Result<&mut Transaction, Refusal> {
+        let is_own = id.coordinator == self.id;
+        let found = self.transactions.get_mut(&id.sequence).filter(|_| is_own);
+        found
+            .filter(|transaction| !matches!(transaction.state, State::Beginning))
+            .filter(|transaction| match (caller, &transaction.owner) {
+                (Caller::Anybody, _) | (_, None) => true,
+                (Caller::Role(role), Some(owner)) => role == owner,
+            })
+            .ok_or(Refusal::NotFound { id })
+    }
+
+    /// An open transaction ends.
+    fn decide(&mut self, sequence: u64, outcome: Outcome, now_ms: u64, out: &mut Vec<Effect>) {
+        let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
+        transaction.state = State::Deciding(outcome);
+        self.deadlines.remove(&(transaction.deadline_ms(), sequence));
+        let step = Step::Move { from: Status::Open, to: deciding(outcome) };
+        self.write(sequence, step, Written::Decide, now_ms, out);
+    }
+
+    fn write(&mut self, sequence: u64, what: Step, written: Written, now_ms: u64, out: &mut Vec<Effect>) {
+        let id = TxnId::new(self.id, sequence);
+        self.writing.push_back(Writing { sequence, what: written });
+        out.push(Effect::Write(Record { id, written_ms: now_ms, newest: self.next - 1, what }));
+    }
+
+    fn written(&mut self, at: Position, now_ms: u64, out: &mut Vec<Effect>) {
+        let Some(Writing { sequence, what }) = self.writing.pop_front() else { return };
+        self.counters.records += 1;
+        let id = TxnId::new(self.id, sequence);
+        let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
+        transaction.records.push(at);
+        match what {
+            Written::Begin(request) => {
+                transaction.state = State::Open;
+                self.deadlines.insert((transaction.deadline_ms(), sequence));
+                self.counters.created += 1;
+                out.push(Effect::Answer { request, result: Ok(id) });
+            }
+            // An end that was asked for meanwhile is behind it in the log, and will be told to these, too.
+            Written::Join(participants, request) => {
+                transaction.participants.extend(participants);
+                out.extend(request.map(|request| Effect::Answer { request, result: Ok(id) }));
+            }
+            Written::Decide => self.tell_all(sequence, now_ms, out),
+            Written::End => {
+                self.over -= 1;
+                self.bytes -= transaction.bytes;
+                let over = self.transactions.remove(&sequence);
+                out.extend(over.map(|over| Effect::Forget(over.records)));
+            }
+        }
+    }
+
+    /// The end is durable: everybody hears of it.
+    fn tell_all(&mut self, sequence: u64, now_ms: u64, out: &mut Vec<Effect>) {
+        let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
+        let State::Deciding(outcome) = transaction.state else { return };
+        let left = transaction.participants.iter().map(|participant| (participant.clone(), false)).collect();
+        transaction.state = State::Telling { outcome, left };
+        self.tell_left(sequence, out);
+        self.close_if_told(sequence, now_ms, out);
+    }
+
+    fn tell_left(&mut self, sequence: u64, out: &mut Vec<Effect>) {
+        let oldest = self.oldest();
+        let id = TxnId::new(self.id, sequence);
+        let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
+        let State::Telling { outcome, left } = &mut transaction.state else { return };
+        for (participant, is_being_told) in left.iter_mut().filter(|(_, is_being_told)| !**is_being_told) {
+            *is_being_told = true;
+            out.push(Effect::Tell { id, participant: participant.clone(), outcome: *outcome, oldest });
+        }
+    }
+
+    fn told(&mut self, id: TxnId, participant: Participant, knows: bool, now_ms: u64, out: &mut Vec<Effect>) {
+        let Some(transaction) = self.transactions.get_mut(&id.sequence) else { return };
+        let State::Telling { left, .. } = &mut transaction.state else { return };
+        if knows {
+            left.remove(&participant);
+            self.close_if_told(id.sequence, now_ms, out);
+        } else if let Some(is_being_told) = left.get_mut(&participant) {
+            *is_being_told = false;
+            self.retries.insert((now_ms + RETRY_MS, id.sequence));
+        }
+    }
+
+    fn close_if_told(&mut self, sequence: u64, now_ms: u64, out: &mut Vec<Effect>) {
+        let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
+        let State::Telling { outcome, left } = &transaction.state else { return };
+        if !left.is_empty() {
+            return;
+        }
+        let outcome = *outcome;
+        transaction.state = State::Over(outcome);
+        self.over += 1;
+        // The decision is durable, and so is what follows from it: the last record only spares the next coordinator to tell it again.
+        let id = TxnId::new(self.id, sequence);
+        out.extend(transaction.waiting.drain(..).map(|request| Effect::Answer { request, result: Ok(id) }));
+        let (counter, to) = match outcome {
+            Outcome::Committed => (&mut self.counters.committed, Status::Committed),
+            Outcome::Aborted => (&mut self.counters.aborted, Status::Aborted),
+        };
+        *counter += 1;
+        let took_ms = now_ms.saturating_sub(transaction.opened_ms);
+        self.counters.durations[DURATIONS_MS.partition_point(|bound| *bound < took_ms)] += 1;
+        self.write(sequence, Step::Move { from: deciding(outcome), to }, Written::End, now_ms, out);
+    }
+
+    fn log_lost(&mut self, out: &mut Vec<Effect>) {
+        self.is_lost = true;
+        let of_records = self.writing.drain(..).filter_map(|writing| match writing.what {
+            Written::Begin(request) => Some(request),
+            Written::Join(_, request) => request,
+            Written::Decide | Written::End => None,
+        });
+        let of_ends = self.transactions.values_mut().flat_map(|transaction| transaction.waiting.drain(..));
+        let refusal = Refusal::NotReady { coordinator: self.id };
+        out.extend(of_records.chain(of_ends).map(|request| Effect::Answer { request, result: Err(refusal) }));
+    }
+
+    /// Those that are not over, oldest first.
+    pub fn active(&self) -> impl Iterator<Item = Active<'_>> {
+        self.transactions.iter().map(|(sequence, transaction)| Active {
+            id: TxnId::new(self.id, *sequence),
+            status: transaction.status(),
+            owner: transaction.owner.as_deref(),
+            opened_ms: transaction.opened_ms,
+            ttl_ms: transaction.ttl_ms,
+            participants: &transaction.participants,
+        })
+    }
+
+    /// Every transaction with a smaller sequence is over everywhere.
+    pub fn oldest(&self) -> u64 {
+        self.transactions.first_key_value().map_or(self.next, |(oldest, _)| *oldest)
+    }
+
+    /// The newest sequence that was given out.
+    pub fn newest(&self) -> Option<u64> {
+        self.next.checked_sub(1)
+    }
+}
+
+impl Transaction {
+    fn new(owner: Option<Arc<str>>, opened_ms: u64, ttl_ms: u64, state: State) -> Transaction {
+        Transaction {
+            bytes: TRANSACTION_BYTES + owner.as_deref().map_or(0, str::len),
+            owner,
+            opened_ms,
+            ttl_ms,
+            participants: BTreeSet::new(),
+            state,
+            records: Vec::new(),
+            waiting: Vec::new(),
+        }
+    }
+
+    fn deadline_ms(&self) -> u64 {
+        self.opened_ms.saturating_add(self.ttl_ms)
+    }
+
+    fn status(&self) -> Status {
+        match &self.state {
+            State::Beginning | State::Open => Status::Open,
+            State::Deciding(outcome) | State::Telling { outcome, .. } => deciding(*outcome),
+            State::Over(Outcome::Committed) => Status::Committed,
+            State::Over(Outcome::Aborted) => Status::Aborted,
+        }
+    }
+}
+
+impl Participant {
+    pub fn topic(&self) -> &Arc<str> {
+        match self {
+            Participant::Topic(topic) | Participant::Subscription { topic, .. } => topic,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Participant::Topic(topic) => PARTICIPANT_BYTES + topic.len(),
+            Participant::Subscription { topic, name } => PARTICIPANT_BYTES + topic.len() + name.len(),
+        }
+    }
+}
+
+fn pop_due(times: &mut BTreeSet<(u64, u64)>, now_ms: u64) -> Option<u64> {
+    let due = times.first().filter(|(due, _)| *due <= now_ms).copied()?;
+    times.remove(&due);
+    Some(due.1)
+}
+
+fn deciding(outcome: Outcome) -> Status {
+    match outcome {
+        Outcome::Committed => Status::Committing,
+        Outcome::Aborted => Status::Aborting,
+    }
+}

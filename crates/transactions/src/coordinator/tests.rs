@@ -1,0 +1,263 @@
+use super::*;
+
+const COORDINATOR: u64 = 3;
+
+/// Plays events on a coordinator with two transactions at most, and shows what follows from each.
+struct Desk {
+    coordinator: Coordinator,
+    now_ms: u64,
+    requests: u64,
+    records: i64,
+}
+
+impl Desk {
+    fn new() -> Desk {
+        Desk { coordinator: Coordinator::new(COORDINATOR, Some(2), None), now_ms: 0, requests: 0, records: 0 }
+    }
+
+    fn play(&mut self, event: &str) -> String {
+        let words: Vec<&str> = event.split(' ').collect();
+        let id = || TxnId::new(COORDINATOR, words[1].parse().unwrap());
+        let caller = words.get(3).map_or(Caller::Anybody, |role| Caller::Role((*role).into()));
+        let asked = |requests: &mut u64, what| {
+            *requests += 1;
+            Event::Asked { request: RequestId(*requests), what }
+        };
+        let end = |outcome, caller| Request::End { id: id(), caller, outcome };
+        let event = match words[0] {
+            "begin" => {
+                let owner = words.get(1).map(|role| (*role).into());
+                asked(&mut self.requests, Request::Begin { ttl_ms: 60_000, owner })
+            }
+            "join" => {
+                let participants = words[2].split(',').map(participant).collect();
+                asked(&mut self.requests, Request::Join { id: id(), caller, participants })
+            }
+            "commit" => asked(&mut self.requests, end(Outcome::Committed, caller)),
+            "abort" => asked(&mut self.requests, end(Outcome::Aborted, caller)),
+            "durable" => {
+                self.records += 1;
+                Event::Written(Position::new(1, self.records - 1))
+            }
+            "lost" => Event::LogLost,
+            "knows" | "fails" => {
+                Event::Told { id: id(), participant: participant(words[2]), knows: words[0] == "knows" }
+            }
+            "wait" => {
+                self.now_ms += words[1].parse::<u64>().unwrap();
+                Event::TimePasses
+            }
+            other => panic!("no event is called `{other}`"),
+        };
+        let mut effects = Vec::new();
+        self.coordinator.on_event(self.now_ms, event, &mut effects);
+        effects.iter().map(show).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// `t`: a topic; `t/s`: a subscription.
+fn participant(name: &str) -> Participant {
+    match name.split_once('/') {
+        None => Participant::Topic(name.into()),
+        Some((topic, name)) => Participant::Subscription { topic: topic.into(), name: name.into() },
+    }
+}
+
+fn show(effect: &Effect) -> String {
+    match effect {
+        Effect::Write(Record { id, what, .. }) => match what {
+            Step::Begin { .. } => format!("write {} NEW", id.sequence),
+            Step::JoinTopics(topics) => format!("write {} +{}", id.sequence, topics.join("+")),
+            Step::JoinSubscriptions(all) => {
+                let names: Vec<_> = all.iter().map(|(topic, name)| format!("{topic}/{name}")).collect();
+                format!("write {} +{}", id.sequence, names.join("+"))
+            }
+            Step::Move { to, .. } => format!("write {} {to}", id.sequence),
+        },
+        Effect::Tell { id, participant, outcome, oldest } => {
+            let name = match participant {
+                Participant::Topic(topic) => topic.to_string(),
+                Participant::Subscription { topic, name } => format!("{topic}/{name}"),
+            };
+            format!("tell {name} {} {outcome:?} (oldest {oldest})", id.sequence)
+        }
+        Effect::Answer { request, result: Ok(id) } => format!("#{} ok {}", request.0, id.sequence),
+        Effect::Answer { request, result: Err(refusal) } => format!("#{} {}", request.0, refused(*refusal)),
+        Effect::Forget(records) => format!("forget {} records", records.len()),
+    }
+}
+
+fn refused(refusal: Refusal) -> String {
+    match refusal {
+        Refusal::TooMany { limit, .. } => format!("more than {limit}"),
+        Refusal::Full { .. } => "full".to_owned(),
+        Refusal::NotFound { .. } => "not found".to_owned(),
+        Refusal::WrongStatus { is, .. } => format!("is {is}"),
+        Refusal::NotReady { .. } => "not ready".to_owned(),
+    }
+}
+
+/// Events, and what follows from each.
+fn check(story: &[(&str, &str)]) {
+    let mut desk = Desk::new();
+    for (step, (event, expected)) in story.iter().enumerate() {
+        assert_eq!(desk.play(event), *expected, "step {step}, {event}");
+    }
+}
+
+#[test]
+fn a_client_hears_of_nothing_that_is_not_durable() {
+    check(&[
+        ("begin", "write 0 NEW"),
+        ("join 0 t", "#2 not found"),
+        ("durable", "#1 ok 0"),
+        ("join 0 t,u,t/s", "write 0 +t+u, write 0 +t/s"),
+        ("durable", ""),
+        ("durable", "#3 ok 0"),
+        ("join 0 u,t", "#4 ok 0"),
+        ("commit 0", "write 0 COMMITTING"),
+        ("join 0 v", "#6 is COMMITTING"),
+        ("durable", "tell t 0 Committed (oldest 0), tell u 0 Committed (oldest 0), tell t/s 0 Committed (oldest 0)"),
+        ("knows 0 t", ""),
+        ("knows 0 t", ""),
+        ("commit 0", ""),
+        ("abort 0", "#8 is COMMITTING"),
+        ("knows 0 t/s", ""),
+        ("knows 0 u", "#5 ok 0, #7 ok 0, write 0 COMMITTED"),
+        ("commit 0", "#9 not found"),
+        ("durable", "forget 5 records"),
+        ("commit 0", "#10 not found"),
+    ]);
+}
+
+#[test]
+fn who_cannot_be_told_is_told_again() {
+    check(&[
+        ("begin", "write 0 NEW"),
+        ("durable", "#1 ok 0"),
+        ("begin", "write 1 NEW"),
+        ("durable", "#2 ok 1"),
+        ("join 1 t,u", "write 1 +t+u"),
+        ("durable", "#3 ok 1"),
+        ("abort 1", "write 1 ABORTING"),
+        ("durable", "tell t 1 Aborted (oldest 0), tell u 1 Aborted (oldest 0)"),
+        ("fails 1 u", ""),
+        ("wait 999", ""),
+        ("wait 1", "tell u 1 Aborted (oldest 0)"),
+        ("knows 1 u", ""),
+        ("knows 1 t", "#4 ok 1, write 1 ABORTED"),
+    ]);
+}
+
+#[test]
+fn open_ones_end_with_their_time_and_no_others() {
+    check(&[
+        ("begin", "write 0 NEW"),
+        ("durable", "#1 ok 0"),
+        ("begin", "write 1 NEW"),
+        ("durable", "#2 ok 1"),
+        ("begin", "#3 more than 2"),
+        ("join 0 t", "write 0 +t"),
+        ("commit 1", "write 1 COMMITTING"),
+        // One is on its way into the transaction: it is in the log first, and hears of the end.
+        ("wait 60000", "write 0 ABORTING"),
+        ("durable", "#4 ok 0"),
+        ("durable", "#5 ok 1, write 1 COMMITTED"),
+        ("durable", "tell t 0 Aborted (oldest 0)"),
+        ("commit 0", "#6 is ABORTING"),
+        // Who has heard of an end may begin the next.
+        ("begin", "write 2 NEW"),
+        ("begin", "#8 more than 2"),
+        ("durable", "forget 3 records"),
+        ("durable", "#7 ok 2"),
+    ]);
+}
+
+#[test]
+fn a_transaction_is_there_for_its_owner_only() {
+    check(&[
+        ("begin alice", "write 0 NEW"),
+        ("durable", "#1 ok 0"),
+        ("join 0 t bob", "#2 not found"),
+        ("commit 0 - bob", "#3 not found"),
+        ("join 0 t alice", "write 0 +t"),
+        ("abort 0", "write 0 ABORTING"),
+    ]);
+}
+
+#[test]
+fn with_its_log_it_loses_its_say() {
+    check(&[
+        ("begin", "write 0 NEW"),
+        ("durable", "#1 ok 0"),
+        ("join 0 t", "write 0 +t"),
+        ("begin", "write 1 NEW"),
+        ("commit 0", "write 0 COMMITTING"),
+        ("lost", "#2 not ready, #3 not ready, #4 not ready"),
+        ("durable", ""),
+        ("wait 100000", ""),
+        ("begin", "#5 not ready"),
+    ]);
+}
+
+/// What the log holds when the coordinator crashes, and what the next one does.
+#[test]
+fn the_next_one_goes_on_where_the_log_ends() {
+    let begin = |id| (id, Step::Begin { opened_ms: 0, ttl_ms: 60_000, owner: None });
+    let join = |id| (id, Step::JoinTopics(vec!["t".into()]));
+    let to = |id, from, to| (id, Step::Move { from, to });
+    use Status::{Aborted, Aborting, Committed, Committing, Open};
+    for (log, expected) in [
+        (vec![], ""),
+        (vec![begin(4), join(4)], ""),
+        (vec![begin(4), join(4), to(4, Open, Committing)], "tell t 4 Committed (oldest 4)"),
+        (vec![begin(4), join(4), to(4, Open, Aborting)], "tell t 4 Aborted (oldest 4)"),
+        (vec![begin(4), to(4, Open, Aborting)], "write 4 ABORTED"),
+        (vec![begin(4), join(4), to(4, Open, Committing), to(4, Committing, Committed)], ""),
+        // Brokers of the original write before they look: what was not allowed did not happen.
+        (vec![begin(4), join(4), to(4, Open, Aborting), to(4, Open, Committing)], "tell t 4 Aborted (oldest 4)"),
+        (vec![join(4), to(4, Aborting, Aborted)], ""),
+    ] {
+        let mut coordinator = Coordinator::new(COORDINATOR, None, Some(2));
+        for (at, (sequence, what)) in log.iter().enumerate() {
+            let id = TxnId::new(COORDINATOR, *sequence);
+            coordinator
+                .replay(Record { id, written_ms: 0, newest: 6, what: what.clone() }, Position::new(1, at as i64));
+        }
+        let mut effects = Vec::new();
+        coordinator.recovered(0, &mut effects);
+        assert_eq!(effects.iter().map(show).collect::<Vec<_>>().join(", "), expected, "{log:?}");
+        assert_eq!(coordinator.newest(), Some(if log.is_empty() { 2 } else { 6 }), "no id is given out twice");
+    }
+}
+
+/// The answer where every record is written at once, and every participant knows.
+fn answered(coordinator: &mut Coordinator, what: Request) -> Result<TxnId, Refusal> {
+    let (mut effects, mut answer) = (Vec::new(), None);
+    coordinator.on_event(0, Event::Asked { request: RequestId(0), what }, &mut effects);
+    while let Some(effect) = effects.pop() {
+        match effect {
+            Effect::Write(_) => coordinator.on_event(0, Event::Written(Position::new(0, 0)), &mut effects),
+            Effect::Tell { id, participant, .. } => {
+                coordinator.on_event(0, Event::Told { id, participant, knows: true }, &mut effects);
+            }
+            Effect::Answer { result, .. } => answer = Some(result),
+            Effect::Forget(_) => {}
+        }
+    }
+    answer.unwrap()
+}
+
+#[test]
+fn a_full_coordinator_has_room_again_when_transactions_end() {
+    let mut coordinator = Coordinator::new(0, None, None);
+    let mut ask = |what| answered(&mut coordinator, what);
+    let begin = || Request::Begin { ttl_ms: 1000, owner: None };
+    let large = Participant::Topic("x".repeat(MAX_BYTES - 2 * TRANSACTION_BYTES - PARTICIPANT_BYTES).into());
+    let join = |id| Request::Join { id, caller: Caller::Anybody, participants: vec![large.clone()] };
+    let (first, second) = (ask(begin()).unwrap(), ask(begin()).unwrap());
+    assert_eq!(ask(join(first)), Ok(first));
+    assert_eq!([ask(begin()), ask(join(second))], [Err(Refusal::Full { coordinator: 0 }); 2]);
+    assert_eq!(ask(Request::End { id: first, caller: Caller::Anybody, outcome: Outcome::Committed }), Ok(first));
+    assert_eq!([ask(begin()), ask(join(second))], [Ok(TxnId::new(0, 2)), Ok(second)]);
+}

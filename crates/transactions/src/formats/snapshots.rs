@@ -1,0 +1,249 @@
+//! Snapshots of the buffers of topics. The values are Avro, written by hand: a topic may have a million aborted transactions.
+//!
+//! The last message with a key counts; one without a value says that there is nothing any more.
+
+use pulsar_proto::TxnId;
+
+use super::FormatError;
+use crate::Position;
+use crate::buffer::{Listed, Segment};
+
+/// The topic of a namespace that holds whole snapshots. Its keys are names of topics.
+pub const SNAPSHOTS: &str = "__transaction_buffer_snapshot";
+/// The topics for snapshots in parts (`transactionBufferSegmentedSnapshotEnabled`): what is in which segment, by names of topics …
+pub const INDEXES: &str = "__transaction_buffer_snapshot_indexes";
+/// … and the segments, by [`segment_key`].
+pub const SEGMENTS: &str = "__transaction_buffer_snapshot_segments";
+
+/// The schemas of the values, to the byte as brokers of version 4.0 register them.
+pub const SNAPSHOT_SCHEMA: &str = include_str!("snapshot.avsc");
+pub const INDEX_SCHEMA: &str = include_str!("index.avsc");
+pub const SEGMENT_SCHEMA: &str = include_str!("segment.avsc");
+
+pub fn segment_key(topic: &str, sequence: u64) -> String {
+    format!("multiple-{sequence}-{topic}")
+}
+
+/// All that a topic's next owner has to know of what lies before a position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Snapshot {
+    pub topic: String,
+    /// Everything up to it was readable. The log is read from behind it.
+    pub read_limit: Position,
+    /// With their markers.
+    pub aborted: Vec<(TxnId, Position)>,
+}
+
+/// The same where most aborted transactions are in segments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Index {
+    pub topic: String,
+    pub read_limit: Position,
+    pub segments: Vec<Listed>,
+    /// Those that are in none.
+    pub aborted: Vec<TxnId>,
+}
+
+/// `TransactionBufferSnapshot`.
+pub fn write_snapshot(
+    topic: &str,
+    read_limit: Position,
+    aborted: impl ExactSizeIterator<Item = (TxnId, Position)>,
+) -> Vec<u8> {
+    let mut writer = Writer(Vec::with_capacity(topic.len() + 32 + 12 * aborted.len()));
+    writer.array(aborted, |writer, (id, marker)| {
+        writer.position(marker);
+        writer.id(id);
+    });
+    writer.position(read_limit);
+    writer.text(topic);
+    writer.0
+}
+
+/// # Errors
+/// [`FormatError::Snapshot`].
+pub fn read_snapshot(value: &[u8]) -> Result<Snapshot, FormatError> {
+    let mut reader = Reader(value);
+    let aborted = reader.array(4, |reader| {
+        let marker = reader.position()?;
+        Ok((reader.id()?, marker))
+    })?;
+    let (read_limit, topic) = (reader.position()?, reader.text()?);
+    reader.end()?;
+    Ok(Snapshot { topic, read_limit, aborted })
+}
+
+/// `TransactionBufferSnapshotSegment`.
+pub fn write_segment(topic: &str, segment: &Segment) -> Vec<u8> {
+    let mut writer = Writer(Vec::with_capacity(topic.len() + 32 + 6 * segment.aborted.len()));
+    writer.array(segment.aborted.iter().copied(), Writer::id);
+    writer.position(segment.last_marker);
+    writer.long(segment.sequence as i64);
+    writer.text(topic);
+    writer.0
+}
+
+/// The segment, and its topic.
+///
+/// # Errors
+/// [`FormatError::Snapshot`].
+pub fn read_segment(value: &[u8]) -> Result<(Segment, String), FormatError> {
+    let mut reader = Reader(value);
+    let aborted = reader.array(2, Reader::id)?;
+    let (last_marker, sequence, topic) = (reader.position()?, reader.long()? as u64, reader.text()?);
+    reader.end()?;
+    Ok((Segment { sequence, last_marker, aborted }, topic))
+}
+
+/// `TransactionBufferSnapshotIndexes`.
+pub fn write_index(index: &Index) -> Vec<u8> {
+    let mut writer = Writer(Vec::new());
+    writer.array(index.segments.iter(), |writer, listed| {
+        writer.position(listed.last_marker);
+        writer.position(listed.record);
+        writer.long(listed.sequence as i64);
+    });
+    writer.long(PRESENT);
+    writer.array(index.aborted.iter().copied(), Writer::id);
+    writer.position(index.read_limit);
+    writer.text(&index.topic);
+    writer.0
+}
+
+/// # Errors
+/// [`FormatError::Snapshot`]; also without a read limit, which the original always writes.
+pub fn read_index(value: &[u8]) -> Result<Index, FormatError> {
+    let mut reader = Reader(value);
+    let segments = reader.array(5, |reader| {
+        let (last_marker, record) = (reader.position()?, reader.position()?);
+        Ok(Listed { sequence: reader.long()? as u64, last_marker, record })
+    })?;
+    if !reader.is_present()? {
+        return Err(FormatError::NoField { field: "snapshot" });
+    }
+    let aborted = reader.array(2, Reader::id)?;
+    let (read_limit, topic) = (reader.position()?, reader.text()?);
+    reader.end()?;
+    Ok(Index { topic, read_limit, segments, aborted })
+}
+
+/// Of every optional value the branch that is no null.
+const PRESENT: i64 = 1;
+
+struct Writer(Vec<u8>);
+
+impl Writer {
+    fn long(&mut self, number: i64) {
+        // Numbers near 0 are short, whatever their sign.
+        let mut rest = ((number << 1) ^ (number >> 63)) as u64;
+        while rest >= 0x80 {
+            self.0.push(rest as u8 | 0x80);
+            rest >>= 7;
+        }
+        self.0.push(rest as u8);
+    }
+
+    /// Fields stand in the order of the alphabet: the entry comes first.
+    fn position(&mut self, position: Position) {
+        self.long(position.entry);
+        self.long(position.ledger);
+    }
+
+    fn id(&mut self, id: TxnId) {
+        self.long(id.sequence as i64);
+        self.long(id.coordinator as i64);
+    }
+
+    fn text(&mut self, text: &str) {
+        self.long(PRESENT);
+        self.long(text.len() as i64);
+        self.0.extend_from_slice(text.as_bytes());
+    }
+
+    fn array<T>(&mut self, items: impl ExactSizeIterator<Item = T>, mut write: impl FnMut(&mut Writer, T)) {
+        self.long(PRESENT);
+        if items.len() > 0 {
+            self.long(items.len() as i64);
+            items.for_each(|item| write(self, item));
+        }
+        self.long(0);
+    }
+}
+
+struct Reader<'a>(&'a [u8]);
+
+impl Reader<'_> {
+    fn long(&mut self) -> Result<i64, FormatError> {
+        let mut number = 0u64;
+        for shift in (0..64).step_by(7) {
+            let (byte, rest) = self.0.split_first().ok_or(FormatError::Snapshot)?;
+            self.0 = rest;
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Ok((number >> 1) as i64 ^ -((number & 1) as i64));
+            }
+        }
+        Err(FormatError::Snapshot)
+    }
+
+    fn is_present(&mut self) -> Result<bool, FormatError> {
+        match self.long()? {
+            0 => Ok(false),
+            PRESENT => Ok(true),
+            _ => Err(FormatError::Snapshot),
+        }
+    }
+
+    fn position(&mut self) -> Result<Position, FormatError> {
+        let entry = self.long()?;
+        Ok(Position { ledger: self.long()?, entry })
+    }
+
+    fn id(&mut self) -> Result<TxnId, FormatError> {
+        let sequence = self.long()? as u64;
+        Ok(TxnId { coordinator: self.long()? as u64, sequence })
+    }
+
+    fn text(&mut self) -> Result<String, FormatError> {
+        if !self.is_present()? {
+            return Ok(String::new());
+        }
+        let length = usize::try_from(self.long()?).map_err(|_| FormatError::Snapshot)?;
+        let (text, rest) = self.0.split_at_checked(length).ok_or(FormatError::Snapshot)?;
+        self.0 = rest;
+        String::from_utf8(text.to_vec()).map_err(|_| FormatError::Snapshot)
+    }
+
+    /// `min_bytes`: an item takes at least so many.
+    fn array<T>(
+        &mut self,
+        min_bytes: usize,
+        read: impl Fn(&mut Self) -> Result<T, FormatError>,
+    ) -> Result<Vec<T>, FormatError> {
+        let mut items = Vec::new();
+        if !self.is_present()? {
+            return Ok(items);
+        }
+        loop {
+            let count = match self.long()? {
+                0 => return Ok(items),
+                // The size of the block in bytes comes with it, for those who want to pass over it.
+                count if count < 0 => {
+                    self.long()?;
+                    count.unsigned_abs()
+                }
+                count => count as u64,
+            };
+            let count = usize::try_from(count).ok().filter(|count| *count <= self.0.len() / min_bytes);
+            let count = count.ok_or(FormatError::Snapshot)?;
+            items.reserve(count);
+            for _ in 0..count {
+                items.push(read(self)?);
+            }
+        }
+    }
+
+    fn end(&self) -> Result<(), FormatError> {
+        if self.0.is_empty() { Ok(()) } else { Err(FormatError::Snapshot) }
+    }
+}

@@ -1,0 +1,251 @@
+//! Many ids in little memory.
+
+use std::collections::BTreeMap;
+
+use pulsar_proto::TxnId;
+
+/// A set of transactions. Ids are given out in order, so they lie close together: two bytes each where they are few, a bit each
+/// where they are many.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct IdSet {
+    /// By coordinator and the upper bits of the sequence.
+    blocks: BTreeMap<(u64, u64), Block>,
+    len: usize,
+}
+
+/// The lower bits of ids that share the upper ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Block {
+    /// In order.
+    Few(Vec<u16>),
+    Many {
+        bits: Box<[u64; BLOCK_WORDS]>,
+        count: u32,
+    },
+}
+
+const BLOCK_BITS: u32 = 16;
+const BLOCK_WORDS: usize = 1 << (BLOCK_BITS - 6);
+/// With more ids than that the bits are smaller.
+const MAX_FEW: usize = 4096;
+
+fn split(id: TxnId) -> ((u64, u64), u16) {
+    ((id.coordinator, id.sequence >> BLOCK_BITS), id.sequence as u16)
+}
+
+fn word(low: u16) -> (usize, u64) {
+    (usize::from(low >> 6), 1 << (low & 63))
+}
+
+impl IdSet {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub fn contains(&self, id: TxnId) -> bool {
+        let (block, low) = split(id);
+        match self.blocks.get(&block) {
+            None => false,
+            Some(Block::Few(ids)) => ids.binary_search(&low).is_ok(),
+            Some(Block::Many { bits, .. }) => {
+                let (at, bit) = word(low);
+                bits[at] & bit != 0
+            }
+        }
+    }
+
+    /// False: it was there.
+    pub fn insert(&mut self, id: TxnId) -> bool {
+        let (key, low) = split(id);
+        let block = self.blocks.entry(key).or_insert_with(|| Block::Few(Vec::new()));
+        let is_new = match block {
+            Block::Few(ids) => match ids.binary_search(&low) {
+                Ok(_) => false,
+                Err(at) => {
+                    ids.insert(at, low);
+                    if ids.len() > MAX_FEW {
+                        *block = Block::many(ids);
+                    }
+                    true
+                }
+            },
+            Block::Many { bits, count } => {
+                let (at, bit) = word(low);
+                let is_new = bits[at] & bit == 0;
+                bits[at] |= bit;
+                *count += u32::from(is_new);
+                is_new
+            }
+        };
+        self.len += usize::from(is_new);
+        is_new
+    }
+
+    /// False: it was not there.
+    pub fn remove(&mut self, id: TxnId) -> bool {
+        let (key, low) = split(id);
+        let Some(block) = self.blocks.get_mut(&key) else { return false };
+        let was_there = match block {
+            Block::Few(ids) => match ids.binary_search(&low) {
+                Ok(at) => {
+                    ids.remove(at);
+                    true
+                }
+                Err(_) => false,
+            },
+            Block::Many { bits, count } => {
+                let (at, bit) = word(low);
+                let was_there = bits[at] & bit != 0;
+                bits[at] &= !bit;
+                *count -= u32::from(was_there);
+                was_there
+            }
+        };
+        self.len -= usize::from(was_there);
+        if was_there && block.len() == 0 {
+            self.blocks.remove(&key);
+        }
+        was_there
+    }
+
+    /// Removes the ids of a coordinator below `sequence`.
+    pub fn remove_below(&mut self, coordinator: u64, sequence: u64) {
+        let (boundary, low) = split(TxnId::new(coordinator, sequence));
+        let whole: Vec<(u64, u64)> = self.blocks.range((coordinator, 0)..boundary).map(|(key, _)| *key).collect();
+        for key in whole {
+            self.len -= self.blocks.remove(&key).map_or(0, |block| block.len());
+        }
+        if let Some(block) = self.blocks.get_mut(&boundary) {
+            let gone: Vec<u16> = block.iter().take_while(|id| *id < low).collect();
+            for id in gone {
+                self.remove(TxnId::new(coordinator, boundary.1 << BLOCK_BITS | u64::from(id)));
+            }
+        }
+    }
+
+    /// In order.
+    pub fn iter(&self) -> impl Iterator<Item = TxnId> {
+        self.blocks.iter().flat_map(|((coordinator, high), block)| {
+            block.iter().map(move |low| TxnId::new(*coordinator, high << BLOCK_BITS | u64::from(low)))
+        })
+    }
+
+    /// An estimate of what it takes, with the map's own share.
+    pub fn bytes(&self) -> usize {
+        let of_block = |block: &Block| match block {
+            Block::Few(ids) => ids.capacity() * size_of::<u16>(),
+            Block::Many { .. } => size_of::<[u64; BLOCK_WORDS]>(),
+        };
+        self.blocks.values().map(|block| of_block(block) + 2 * size_of::<((u64, u64), Block)>()).sum()
+    }
+}
+
+impl Block {
+    fn many(ids: &[u16]) -> Block {
+        let mut bits = Box::new([0; BLOCK_WORDS]);
+        for id in ids {
+            let (at, bit) = word(*id);
+            bits[at] |= bit;
+        }
+        Block::Many { bits, count: ids.len() as u32 }
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Block::Few(ids) => ids.len(),
+            Block::Many { count, .. } => *count as usize,
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = u16> {
+        let (few, many) = match self {
+            Block::Few(ids) => (Some(ids.iter().copied()), None),
+            Block::Many { bits, .. } => (None, Some(bits.iter().enumerate().flat_map(|(at, word)| ones(at, *word)))),
+        };
+        few.into_iter().flatten().chain(many.into_iter().flatten())
+    }
+}
+
+fn ones(at: usize, mut word: u64) -> impl Iterator<Item = u16> {
+    std::iter::from_fn(move || {
+        let bit = (word != 0).then(|| word.trailing_zeros())?;
+        word &= word - 1;
+        Some((at as u32 * u64::BITS + bit) as u16)
+    })
+}
+
+impl FromIterator<TxnId> for IdSet {
+    fn from_iter<I: IntoIterator<Item = TxnId>>(ids: I) -> Self {
+        let mut set = IdSet::default();
+        for id in ids {
+            set.insert(id);
+        }
+        set
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Close together, around the borders of blocks, and anywhere.
+    fn id() -> impl Strategy<Value = TxnId> {
+        let sequence = prop_oneof![0u64..20, 65_530u64..65_545, any::<u64>()];
+        (0u64..3, sequence).prop_map(|(coordinator, sequence)| TxnId::new(coordinator, sequence))
+    }
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        Insert(TxnId),
+        /// So many, one after the other: enough of them change what a block is.
+        InsertRun(TxnId, u64),
+        Remove(TxnId),
+        RemoveBelow(TxnId),
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+        #[test]
+        fn it_is_a_set(steps in prop::collection::vec(prop_oneof![
+            4 => id().prop_map(Step::Insert),
+            1 => (id(), 1u64..6000).prop_map(|(id, count)| Step::InsertRun(id, count)),
+            3 => id().prop_map(Step::Remove),
+            1 => id().prop_map(Step::RemoveBelow),
+        ], 0..40)) {
+            let (mut set, mut model) = (IdSet::default(), BTreeSet::new());
+            for step in steps {
+                match step {
+                    Step::Insert(id) => prop_assert_eq!(set.insert(id), model.insert(id)),
+                    Step::InsertRun(from, count) => for offset in 0..count {
+                        let id = TxnId::new(from.coordinator, from.sequence.saturating_add(offset));
+                        prop_assert_eq!(set.insert(id), model.insert(id));
+                    },
+                    Step::Remove(id) => prop_assert_eq!(set.remove(id), model.remove(&id)),
+                    Step::RemoveBelow(bound) => {
+                        set.remove_below(bound.coordinator, bound.sequence);
+                        model.retain(|id| id.coordinator != bound.coordinator || id.sequence >= bound.sequence);
+                    }
+                }
+                prop_assert_eq!(set.len(), model.len());
+            }
+            prop_assert!(set.iter().eq(model.iter().copied()));
+            prop_assert!(model.iter().all(|id| set.contains(*id)));
+        }
+    }
+
+    #[test]
+    fn a_million_ids_are_small_however_they_lie() {
+        for (apart, at_most_mib) in [(1, 1), (16, 3), (1000, 6)] {
+            let set: IdSet = (0..1_000_000).map(|id| TxnId::new(id % 16, id / 16 * apart)).collect();
+            assert!(set.bytes() <= at_most_mib << 20, "every {apart}th: {} bytes", set.bytes());
+        }
+    }
+}

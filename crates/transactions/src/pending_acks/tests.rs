@@ -1,0 +1,272 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+
+use super::*;
+
+fn id(sequence: u64) -> TxnId {
+    TxnId::new(0, sequence)
+}
+
+fn at(entry: i64) -> Position {
+    Position::new(7, entry)
+}
+
+/// `5`: the whole entry 5; `5:0,2`: two messages of the four there.
+fn part(text: &str) -> (Position, Part) {
+    let Some((entry, messages)) = text.split_once(':') else { return (at(text.parse().unwrap()), Part::Whole) };
+    let acked = messages.split(',').map(|message| 1i64 << message.parse::<u32>().unwrap()).sum::<i64>();
+    (at(entry.parse().unwrap()), Part::acknowledged(4, &[!acked]).unwrap())
+}
+
+fn individual(text: &str) -> Acks {
+    Acks::Individual(text.split(' ').map(part).collect())
+}
+
+fn cumulative(text: &str) -> Acks {
+    let (position, part) = part(text);
+    Acks::Cumulative(position, part)
+}
+
+/// Entry 0 is acknowledged, and the first message of entry 1.
+fn cursor(position: Position) -> Option<Part> {
+    match position.entry {
+        0 => Some(Part::Whole),
+        1 => Some(part("1:0").1),
+        _ => None,
+    }
+}
+
+#[test]
+fn nobody_acknowledges_what_another_has() {
+    use Conflict::{Acknowledged, Behind, Held};
+    let (one, two) = (id(1), id(2));
+    for (first, by, second, expected) in [
+        (individual("5"), two, individual("6"), None),
+        (individual("5"), two, individual("6 5"), Some(Held { id: two, position: at(5) })),
+        (individual("5"), one, individual("5"), Some(Held { id: one, position: at(5) })),
+        (individual("5"), two, individual("6 6"), Some(Held { id: two, position: at(6) })),
+        (individual("5:0,1"), two, individual("5:2"), None),
+        (individual("5:0,1"), two, individual("5:1,2"), Some(Held { id: two, position: at(5) })),
+        (individual("5:0,1"), two, individual("5"), Some(Held { id: two, position: at(5) })),
+        (individual("5"), two, individual("0"), Some(Acknowledged { id: two, position: at(0) })),
+        (individual("5"), two, individual("1:1"), None),
+        (individual("5"), two, individual("1:0,1"), Some(Acknowledged { id: two, position: at(1) })),
+        (cumulative("5"), one, cumulative("6"), None),
+        (cumulative("5"), one, cumulative("5"), Some(Behind { id: one, position: at(5), through: at(5) })),
+        (cumulative("5:0,1"), one, cumulative("5:0,1,2"), None),
+        (cumulative("5"), two, cumulative("6"), Some(Behind { id: two, position: at(6), through: at(5) })),
+        (cumulative("5"), two, individual("4"), Some(Held { id: two, position: at(4) })),
+        (cumulative("5:0,1"), two, individual("5:2 6"), None),
+        (individual("4"), two, cumulative("5"), Some(Held { id: two, position: at(4) })),
+        (individual("4"), one, cumulative("5"), None),
+        (cumulative("5"), one, cumulative("0"), Some(Acknowledged { id: one, position: at(0) })),
+    ] {
+        let mut acks = PendingAcks::default();
+        acks.acknowledge(one, first.clone(), cursor).unwrap();
+        let before = format!("{acks:?}");
+        let result = acks.acknowledge(by, second.clone(), cursor);
+        assert_eq!(result.as_ref().err(), expected.as_ref(), "{second:?} behind {first:?}");
+        assert_eq!(result.is_err(), before == format!("{acks:?}"), "what is refused changes nothing");
+    }
+}
+
+#[test]
+fn an_end_gives_back_what_was_held_and_is_recorded_first() {
+    for outcome in [Outcome::Committed, Outcome::Aborted] {
+        let mut acks = PendingAcks::default();
+        assert_eq!(acks.end(id(3), outcome, None), Ending::Done, "it holds nothing");
+        assert_eq!(acks.acknowledge(id(3), individual("9"), cursor), Err(Conflict::Ended { id: id(3) }));
+        acks.acknowledge(id(1), individual("5 6:0"), cursor).unwrap();
+        acks.acknowledge(id(1), individual("6:3"), cursor).unwrap();
+        acks.acknowledge(id(2), individual("6:1"), cursor).unwrap();
+        acks.recorded(id(1), Position::new(1, 0));
+        acks.recorded(id(2), Position::new(1, 2));
+        assert_eq!(acks.held(at(6)), Some(part("6:0,1,3").1));
+
+        let record = Record::End { id: id(1), outcome, kind: Kind::Individual };
+        assert_eq!(acks.end(id(1), outcome, None), Ending::Write(vec![record]));
+        assert_eq!(acks.end(id(1), outcome, None), Ending::Wait);
+        let other = if outcome == Outcome::Committed { Outcome::Aborted } else { Outcome::Committed };
+        assert_eq!(acks.end(id(1), other, None), Ending::Contradicts);
+        assert_eq!(acks.acknowledge(id(1), individual("9"), cursor), Err(Conflict::Ended { id: id(1) }));
+
+        let released = acks.ended(id(1), outcome);
+        assert_eq!(released, Released { individual: vec![part("5"), part("6:0,3")], cumulative: None });
+        assert_eq!((acks.held(at(5)), acks.held(at(6))), (None, Some(part("6:1").1)));
+        if outcome == Outcome::Committed {
+            assert_eq!(acks.first_needed_record(), Some(Position::new(1, 0)), "the cursor may not know yet");
+            acks.applied(id(1));
+        }
+        assert_eq!(acks.first_needed_record(), Some(Position::new(1, 2)));
+    }
+}
+
+#[test]
+fn what_its_coordinator_has_no_more_is_to_be_aborted() {
+    let mut acks = PendingAcks::default();
+    acks.acknowledge(id(1), individual("5"), cursor).unwrap();
+    acks.acknowledge(id(4), individual("6"), cursor).unwrap();
+    acks.end(id(4), Outcome::Committed, Some(4));
+    assert_eq!(acks.forsaken(), Some(id(1)));
+    assert_eq!(acks.acknowledge(id(2), individual("9"), cursor), Err(Conflict::Ended { id: id(2) }));
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Ack(u64, u8, u8),
+    /// Even ones are committed, odd ones aborted.
+    End(u64),
+    /// So many records become durable.
+    Write(usize),
+    /// The cursor keeps what it was told.
+    Apply,
+    /// So many records become durable, and nobody hears of it.
+    Crash(usize),
+    /// The log forgets what is not needed.
+    Trim,
+}
+
+/// A subscription of 4 entries with 4 messages each, whose owner crashes.
+#[derive(Default)]
+struct Subscription {
+    acks: PendingAcks,
+    log: BTreeMap<i64, Record>,
+    next_record: i64,
+    under_way: Vec<Record>,
+    /// Bits of messages that the cursor has: durably, and in memory.
+    stored: [u8; 4],
+    cursor: [u8; 4],
+    committed: Vec<u64>,
+    /// Their clients do nothing more with them.
+    over: BTreeSet<u64>,
+    /// Confirmed acknowledgements.
+    confirmed: Vec<(u64, u8, u8)>,
+}
+
+fn acked(bits: u8) -> Option<Part> {
+    Part::acknowledged(4, &[i64::from(!bits & 0xf)])
+}
+
+fn bits(part: &Part) -> u8 {
+    match part {
+        Part::Whole => 0xf,
+        part => !part.remaining()[0] as u8 & 0xf,
+    }
+}
+
+fn outcome(sequence: u64) -> Outcome {
+    if sequence.is_multiple_of(2) { Outcome::Committed } else { Outcome::Aborted }
+}
+
+impl Subscription {
+    fn step(&mut self, step: &Step) {
+        match step {
+            Step::Ack(sequence, entry, messages) => {
+                let cursor = self.cursor;
+                let Some(part) = acked(*messages).filter(|_| !self.over.contains(sequence)) else { return };
+                let acks = Acks::Individual(vec![(at(i64::from(*entry)), part)]);
+                let is_free = cursor[usize::from(*entry)] & messages == 0 && self.held(*entry) & messages == 0;
+                let result =
+                    self.acks.acknowledge(id(*sequence), acks, |position| acked(cursor[position.entry as usize]));
+                assert!(is_free || result.is_err(), "{step:?} takes what is not free");
+                self.under_way.extend(result);
+            }
+            Step::End(sequence) => {
+                self.over.insert(*sequence);
+                match self.acks.end(id(*sequence), outcome(*sequence), None) {
+                    Ending::Write(records) => self.under_way.extend(records),
+                    Ending::Wait | Ending::Done => {}
+                    Ending::Contradicts => panic!("nobody asked for another end of {sequence}"),
+                }
+            }
+            Step::Write(count) => {
+                for (place, record) in self.arrive(*count) {
+                    match record {
+                        Record::Ack { id, acks: Acks::Individual(all) } => {
+                            self.acks.recorded(id, place);
+                            let confirmed = |(at, part): &(Position, Part)| (id.sequence, at.entry as u8, bits(part));
+                            self.confirmed.extend(all.iter().map(confirmed));
+                        }
+                        Record::Ack { .. } => unreachable!("nobody acknowledges cumulatively here"),
+                        Record::End { id, outcome, .. } => {
+                            let released = self.acks.ended(id, outcome);
+                            if outcome == Outcome::Committed {
+                                self.take(&released);
+                                self.committed.push(id.sequence);
+                            }
+                        }
+                    }
+                }
+            }
+            Step::Apply => {
+                self.stored = self.cursor;
+                (0..8).for_each(|sequence| self.acks.applied(id(sequence)));
+            }
+            Step::Crash(count) => {
+                for (_, record) in self.arrive(*count) {
+                    if let Record::End { id, outcome: Outcome::Committed, .. } = record {
+                        self.committed.push(id.sequence);
+                    }
+                }
+                self.under_way.clear();
+                (self.acks, self.cursor) = (PendingAcks::default(), self.stored);
+                for (place, record) in self.log.clone() {
+                    let released = self.acks.replay(record, Position::new(1, place));
+                    self.take(&released);
+                }
+            }
+            Step::Trim => {
+                let needed = self.acks.first_needed_record().map_or(self.next_record, |first| first.entry);
+                self.log = self.log.split_off(&needed);
+            }
+        }
+    }
+
+    fn held(&self, entry: u8) -> u8 {
+        self.acks.held(at(i64::from(entry))).as_ref().map_or(0, bits)
+    }
+
+    fn take(&mut self, released: &Released) {
+        for (position, part) in &released.individual {
+            self.cursor[position.entry as usize] |= bits(part);
+        }
+    }
+
+    fn arrive(&mut self, count: usize) -> Vec<(Position, Record)> {
+        let records: Vec<_> = self.under_way.drain(..count.min(self.under_way.len())).collect();
+        let place = |record: Record| {
+            self.log.insert(self.next_record, record.clone());
+            self.next_record += 1;
+            (Position::new(1, self.next_record - 1), record)
+        };
+        records.into_iter().map(place).collect()
+    }
+}
+
+proptest! {
+    /// Nothing is acknowledged unless its transaction is committed; whatever a committed one was told to have, it has.
+    #[test]
+    fn all_of_a_transaction_is_acknowledged_or_nothing(steps in prop::collection::vec(prop_oneof![
+        6 => (0u64..8, 0u8..4, 1u8..16).prop_map(|(id, entry, messages)| Step::Ack(id, entry, messages)),
+        3 => (0u64..8).prop_map(Step::End),
+        5 => (1usize..4).prop_map(Step::Write),
+        2 => Just(Step::Apply),
+        1 => (0usize..4).prop_map(Step::Crash),
+        1 => Just(Step::Trim),
+    ], 0..80)) {
+        let mut subscription = Subscription::default();
+        for step in &steps {
+            subscription.step(step);
+            for (sequence, entry, messages) in &subscription.confirmed {
+                let cursor = subscription.cursor[usize::from(*entry)];
+                if subscription.committed.contains(sequence) {
+                    prop_assert_eq!(cursor & messages, *messages, "{} is committed, behind {:?}", sequence, step);
+                } else if outcome(*sequence) == Outcome::Committed {
+                    prop_assert_eq!(cursor & messages, 0, "{} is open, behind {:?}", sequence, step);
+                    prop_assert_eq!(subscription.held(*entry) & messages, *messages, "{} holds it", sequence);
+                }
+            }
+        }
+    }
+}

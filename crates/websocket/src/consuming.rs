@@ -1,0 +1,362 @@
+//! A session that receives: a consumer with a subscription, or a reader.
+//!
+//! It hands out so many messages as may be without an acknowledgement, and further ones as these come. With `pullMode`, or for readers,
+//! permits and answers count instead.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use client::{
+    AckError, Client, Consumer, ConsumerOptions, Durability, InitialPosition, Message, MessageId, OutgoingMessage,
+    Producer, ProducerOptions, ReaderOptions, ReceiveError, StartPosition, SubscriptionType,
+};
+use pulsar_proto::MessageId as Id;
+use tokio::time::{Instant, sleep_until};
+use tracing::warn;
+
+use crate::Refused;
+use crate::frames::{self, Command, Delivery, EndOfTopic};
+use crate::parameters::{BadParameter, Parameters};
+use crate::session::{Over, Session, now};
+
+/// The most messages that a session may have without an answer.
+const MAX_PENDING: u32 = 1000;
+
+/// Messages that wait until they are given back; beyond it, no more are handed out.
+const MAX_HELD: usize = 10_000;
+
+/// Java's clients allow no shorter one.
+const SHORTEST_ACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) struct Consuming {
+    source: Source,
+    client: Client,
+    /// What was handed out, by the text of its id.
+    held: HashMap<String, Held>,
+    /// So many more may be handed out.
+    room: i64,
+    is_pulled: bool,
+    ack_timeout: Option<Duration>,
+    redelivery_delay: Duration,
+    dead_letters: Option<DeadLetters>,
+}
+
+enum Source {
+    Subscription(Consumer),
+    Reader(client::Reader),
+}
+
+struct Held {
+    id: MessageId,
+    /// When it is given back to the subscription.
+    back_at: Option<Instant>,
+    /// The session has said what it thinks of it: it takes no room any more.
+    is_answered: bool,
+    /// It was given back so often that it goes to the dead letters next.
+    last_try: Option<Message>,
+}
+
+/// Where messages go that nobody can handle.
+struct DeadLetters {
+    topic: String,
+    after: u32,
+    /// Opened with the first one.
+    producer: Option<Producer>,
+}
+
+pub(crate) async fn subscribe(
+    client: &Client,
+    topics: Vec<String>,
+    subscription: &str,
+    parameters: &Parameters,
+) -> Result<Consuming, Refused> {
+    let ack_timeout = parameters.millis("ackTimeoutMillis")?.filter(|timeout| !timeout.is_zero());
+    if ack_timeout.is_some_and(|timeout| timeout < SHORTEST_ACK_TIMEOUT) {
+        return Err(BadParameter::Value { name: "ackTimeoutMillis", value: "below 1000".to_owned() }.into());
+    }
+    // A consumer without keys hands encrypted messages to nobody; that is what FAIL and no value ask for.
+    parameters.choice("cryptoFailureAction", &[("FAIL", ())])?;
+    let types = [
+        ("Exclusive", SubscriptionType::Exclusive),
+        ("Shared", SubscriptionType::Shared),
+        ("Failover", SubscriptionType::Failover),
+        ("Key_Shared", SubscriptionType::KeyShared),
+    ];
+    let positions = [("Latest", InitialPosition::Latest), ("Earliest", InitialPosition::Earliest)];
+    let modes = [("Durable", Durability::Durable), ("NonDurable", Durability::NonDurable)];
+    let queue = parameters.number("receiverQueueSize")?.unwrap_or(MAX_PENDING).clamp(1, MAX_PENDING);
+    let dead_letters = dead_letters(&topics, subscription, parameters)?;
+    let options = ConsumerOptions {
+        subscription_type: parameters.choice("subscriptionType", &types)?.unwrap_or_default(),
+        initial_position: parameters.choice("subscriptionInitialPosition", &positions)?.unwrap_or_default(),
+        durability: parameters.choice("subscriptionMode", &modes)?.unwrap_or_default(),
+        name: parameters.text("consumerName").map(str::to_owned),
+        priority: parameters.number("priorityLevel")?.unwrap_or(0),
+        receiver_queue: queue,
+        batch_index_ack: true,
+        // The session itself waits before it gives anything back.
+        redelivery_delay: Duration::ZERO,
+        ..Default::default()
+    };
+    let is_pulled = parameters.is_set("pullMode");
+    let redelivery_delay = parameters.millis("negativeAckRedeliveryDelay")?.unwrap_or(Duration::from_secs(60));
+    let consumer = client.subscribe(&topics, subscription, options).await?;
+    Ok(Consuming {
+        source: Source::Subscription(consumer),
+        client: client.clone(),
+        held: HashMap::new(),
+        room: if is_pulled { 0 } else { i64::from(queue) },
+        is_pulled,
+        ack_timeout,
+        redelivery_delay,
+        dead_letters,
+    })
+}
+
+/// Where a consumer with these parameters puts what nobody can handle.
+pub fn dead_letter_topic(
+    topics: &[String],
+    subscription: &str,
+    parameters: &Parameters,
+) -> Result<Option<String>, Refused> {
+    Ok(dead_letters(topics, subscription, parameters)?.map(|letters| letters.topic))
+}
+
+fn dead_letters(
+    topics: &[String],
+    subscription: &str,
+    parameters: &Parameters,
+) -> Result<Option<DeadLetters>, BadParameter> {
+    let after: Option<u32> = parameters.number("maxRedeliverCount")?;
+    let topic = parameters.text("deadLetterTopic").map(str::to_owned);
+    let Some(after) = after else {
+        // Without a number nothing ever goes there.
+        return match topic {
+            Some(value) => Err(BadParameter::Value {
+                name: "deadLetterTopic",
+                value: format!("{value} without maxRedeliverCount"),
+            }),
+            None => Ok(None),
+        };
+    };
+    let first = topics.first().map_or("", String::as_str);
+    let topic = topic.unwrap_or_else(|| format!("{first}-{subscription}-DLQ"));
+    Ok(Some(DeadLetters { topic, after: after.max(1), producer: None }))
+}
+
+pub(crate) async fn read(client: &Client, topic: &str, parameters: &Parameters) -> Result<Consuming, Refused> {
+    let bad = |value: &str| BadParameter::Value { name: "messageId", value: value.to_owned() };
+    parameters.choice("cryptoFailureAction", &[("FAIL", ())])?;
+    let from = match parameters.text("messageId").unwrap_or("latest") {
+        "latest" | "" => StartPosition::Latest,
+        "earliest" => StartPosition::Earliest,
+        id => {
+            let bytes = STANDARD.decode(id).map_err(|_| bad(id))?;
+            StartPosition::After(Id::from_bytes(&bytes).map_err(|_| bad(id))?)
+        }
+    };
+    let queue = parameters.number("receiverQueueSize")?.unwrap_or(MAX_PENDING).clamp(1, MAX_PENDING);
+    let options = ReaderOptions {
+        receiver_queue: queue,
+        name: parameters.text("readerName").map(str::to_owned),
+        ..Default::default()
+    };
+    let reader = client.reader(topic, from, options).await?;
+    Ok(Consuming {
+        source: Source::Reader(reader),
+        client: client.clone(),
+        held: HashMap::new(),
+        room: i64::from(queue),
+        is_pulled: false,
+        ack_timeout: None,
+        redelivery_delay: Duration::ZERO,
+        dead_letters: None,
+    })
+}
+
+pub(crate) async fn run(mut consuming: Consuming, mut session: Session) {
+    let Over = consuming.serve(&mut session).await;
+    session.end().await;
+    match consuming.source {
+        // What was handed out and not acknowledged comes again.
+        Source::Subscription(consumer) => consumer.close().await,
+        Source::Reader(reader) => reader.close().await,
+    }
+    if let Some(producer) = consuming.dead_letters.and_then(|letters| letters.producer) {
+        producer.close().await;
+    }
+}
+
+impl Source {
+    async fn next(&self) -> Result<Message, ReceiveError> {
+        match self {
+            Source::Subscription(consumer) => consumer.receive().await,
+            Source::Reader(reader) => reader.next().await,
+        }
+    }
+}
+
+impl Consuming {
+    async fn serve(&mut self, session: &mut Session) -> Over {
+        loop {
+            let back_at = self.held.values().filter_map(|held| held.back_at).min();
+            let done = tokio::select! {
+                text = session.next() => match text {
+                    Ok(text) => self.obey(&text, session).await,
+                    Err(over) => Err(over),
+                },
+                message = self.source.next(), if self.room > 0 && self.held.len() < MAX_HELD => self.hand_out(message, session).await,
+                () = sleep_until(back_at.unwrap_or_else(now)), if back_at.is_some() => {
+                    self.give_back().await;
+                    Ok(())
+                }
+            };
+            if let Err(over) = done {
+                return over;
+            }
+        }
+    }
+
+    async fn hand_out(&mut self, message: Result<Message, ReceiveError>, session: &mut Session) -> Result<(), Over> {
+        let message = match message {
+            Ok(message) => message,
+            Err(error @ ReceiveError::Unreadable { .. }) => {
+                warn!(%error, "a message is left out");
+                return Ok(());
+            }
+            Err(error) => {
+                session.close(1011, &error.to_string()).await;
+                return Err(Over);
+            }
+        };
+        let delivery = Delivery::new(&message);
+        self.room -= 1;
+        if matches!(self.source, Source::Subscription(_)) {
+            let is_last = self.dead_letters.as_ref().is_some_and(|letters| message.redelivery_count() >= letters.after);
+            let back_at = self.ack_timeout.map(|timeout| now() + timeout);
+            let held =
+                Held { id: message.id(), back_at, is_answered: false, last_try: is_last.then(|| message.clone()) };
+            self.held.insert(delivery.message_id.clone(), held);
+        }
+        session.send(&delivery).await
+    }
+
+    async fn obey(&mut self, text: &str, session: &mut Session) -> Result<(), Over> {
+        let Some(command) = frames::command(text) else {
+            session.close(1007, "Failed to de-serialize from JSON").await;
+            return Err(Over);
+        };
+        match command {
+            Command::Permit(more) if self.is_pulled => self.room += i64::from(more),
+            Command::Permit(_) => {}
+            Command::IsEndOfTopic => {
+                let end_of_topic = match &self.source {
+                    Source::Subscription(consumer) => consumer.has_ended(),
+                    Source::Reader(reader) => reader.has_ended(),
+                };
+                return session.send(&EndOfTopic { end_of_topic }).await;
+            }
+            Command::Acknowledge(id) => {
+                let held = self.held.remove(&id);
+                self.answered();
+                if let Some(id) = held.map(|held| held.id).or_else(|| self.of_earlier_session(&id))
+                    && let Source::Subscription(consumer) = &self.source
+                {
+                    ended(consumer.acknowledge(id))?;
+                }
+            }
+            Command::GiveBack(id) => {
+                let back_at = Some(now() + self.redelivery_delay);
+                // The next one need not wait until it has gone back.
+                self.answered();
+                if let Some(held) = self.held.get_mut(&id) {
+                    (held.back_at, held.is_answered) = (back_at, true);
+                } else if let Some(known) = self.of_earlier_session(&id).filter(|_| self.held.len() < MAX_HELD) {
+                    self.held.insert(id, Held { id: known, back_at, is_answered: true, last_try: None });
+                }
+            }
+            Command::Unsubscribe => {
+                if let Source::Subscription(consumer) = &self.source
+                    && let Err(error) = consumer.unsubscribe_all().await
+                {
+                    session.close(1011, &error.to_string()).await;
+                    return Err(Over);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn answered(&mut self) {
+        if !self.is_pulled {
+            self.room = (self.room + 1).min(i64::from(MAX_PENDING));
+        }
+    }
+
+    /// The id of a message that an earlier session was given.
+    fn of_earlier_session(&self, id: &str) -> Option<MessageId> {
+        let Source::Subscription(consumer) = &self.source else { return None };
+        consumer.message_id(&STANDARD.decode(id).ok()?)
+    }
+
+    /// What is due goes back to the subscription, or to the dead letters.
+    async fn give_back(&mut self) {
+        let time = now();
+        let due: Vec<String> = self
+            .held
+            .iter()
+            .filter(|(_, held)| held.back_at.is_some_and(|at| at <= time))
+            .map(|(id, _)| id.clone())
+            .collect();
+        for id in due {
+            let Some(held) = self.held.remove(&id) else { continue };
+            if !held.is_answered {
+                self.answered();
+            }
+            let Source::Subscription(consumer) = &self.source else { return };
+            let is_buried = match (held.last_try, &mut self.dead_letters) {
+                (Some(message), Some(letters)) => letters.take(&self.client, message).await,
+                _ => false,
+            };
+            // If the consumer has ended, its next message says so.
+            let _ = match is_buried {
+                true => consumer.acknowledge(held.id),
+                false => consumer.negative_acknowledge(held.id),
+            };
+        }
+    }
+}
+
+fn ended(acknowledged: Result<(), AckError>) -> Result<(), Over> {
+    acknowledged.map_err(|_| Over)
+}
+
+impl DeadLetters {
+    /// Whether it is stored there; else it goes on as before.
+    async fn take(&mut self, client: &Client, message: Message) -> bool {
+        let producer = match &mut self.producer {
+            Some(producer) => producer,
+            slot @ None => match client.producer(&self.topic, ProducerOptions::default()).await {
+                Ok(producer) => slot.insert(producer),
+                Err(error) => {
+                    warn!(topic = self.topic, %error, "cannot open the topic for dead letters");
+                    return false;
+                }
+            },
+        };
+        let mut properties = message.properties.clone();
+        // What Java's clients add.
+        properties.push(("REAL_TOPIC".to_owned(), message.topic().to_owned()));
+        properties.push(("ORIGIN_MESSAGE_ID".to_owned(), message.id().to_string()));
+        let letter = OutgoingMessage { payload: message.payload, key: message.key, properties, ..Default::default() };
+        match producer.send(letter).await {
+            Ok(_) => true,
+            Err(error) => {
+                warn!(topic = self.topic, %error, "cannot store a dead letter");
+                false
+            }
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! The texts that go over a socket, as the original reads and writes them.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use broker_types::{iso, parse_iso};
+use bytes::Bytes;
+use client::OutgoingMessage;
+use serde::{Deserialize, Serialize};
+
+/// The original's numbers for what went wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Json = 3,
+    Payload = 7,
+    Other = 8,
+}
+
+/// A message to be sent. Only the payload has to be there.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct ProducerMessage {
+    payload: Option<String>,
+    properties: Option<BTreeMap<String, String>>,
+    context: Option<String>,
+    key: Option<String>,
+    replication_clusters: Option<Vec<String>>,
+    disable_replication: bool,
+    event_time: Option<String>,
+    deliver_at: i64,
+    deliver_after_ms: i64,
+    encryption_param: Option<String>,
+}
+
+/// The name that no cluster has: the message stays where it is.
+const NOWHERE: &str = "__local__";
+
+/// What a producer's text stands for, and its context. `now_ms`: for relative times.
+pub(crate) fn message(text: &str, now_ms: u64) -> Result<(OutgoingMessage, Option<String>), Answer> {
+    let request: ProducerMessage =
+        serde_json::from_str(text).map_err(|error| Answer::failed(Fault::Json, error.to_string(), None))?;
+    let refuse = |why: String| Answer::failed(Fault::Payload, why, request.context.clone());
+    let payload = request.payload.as_deref().ok_or_else(|| refuse("there is no payload".to_owned()))?;
+    let payload = STANDARD.decode(payload);
+    let payload = payload.map_err(|error| refuse(format!("Invalid Base64 message-payload error={error}")))?;
+    if request.encryption_param.is_some() {
+        return Err(refuse("encryptionParam is not supported yet".to_owned()));
+    }
+    let event_time_ms = match request.event_time.as_deref() {
+        Some(text) => Some(parse_iso(text).ok_or_else(|| refuse(format!("Text '{text}' could not be parsed")))?),
+        None => None,
+    };
+    let at = u64::try_from(request.deliver_at).ok().filter(|at| *at > 0);
+    let after = u64::try_from(request.deliver_after_ms).ok().filter(|after| *after > 0);
+    let message = OutgoingMessage {
+        payload: Bytes::from(payload),
+        key: request.key,
+        properties: request.properties.unwrap_or_default().into_iter().collect(),
+        event_time_ms,
+        deliver_at_ms: after.map(|after| now_ms.saturating_add(after)).or(at),
+        replicate_to: match request.disable_replication {
+            true => vec![NOWHERE.to_owned()],
+            false => request.replication_clusters.unwrap_or_default(),
+        },
+        ..Default::default()
+    };
+    Ok((message, request.context))
+}
+
+/// What a producer is told of each message.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Answer {
+    result: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error_msg: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    context: Option<String>,
+    error_code: i32,
+}
+
+impl Answer {
+    pub(crate) fn stored(id: &[u8], context: Option<String>) -> Self {
+        Self { result: "ok".to_owned(), message_id: Some(STANDARD.encode(id)), error_msg: None, context, error_code: 0 }
+    }
+
+    pub(crate) fn failed(fault: Fault, why: String, context: Option<String>) -> Self {
+        let code = fault as i32;
+        Self { result: format!("send-error:{code}"), message_id: None, error_msg: Some(why), context, error_code: code }
+    }
+}
+
+/// A message for a consumer or reader.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Delivery {
+    pub(crate) message_id: String,
+    payload: String,
+    properties: BTreeMap<String, String>,
+    publish_time: String,
+    redelivery_count: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    event_time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+}
+
+impl Delivery {
+    pub(crate) fn new(message: &client::Message) -> Self {
+        Self {
+            message_id: STANDARD.encode(message.id().to_bytes()),
+            payload: STANDARD.encode(&message.payload),
+            properties: message.properties.iter().cloned().collect(),
+            publish_time: iso(message.publish_time_ms()),
+            redelivery_count: message.redelivery_count(),
+            event_time: (message.event_time_ms != 0).then(|| iso(message.event_time_ms)),
+            key: message.key.clone(),
+        }
+    }
+}
+
+/// What a consumer says.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Command {
+    Acknowledge(String),
+    GiveBack(String),
+    Permit(u32),
+    Unsubscribe,
+    IsEndOfTopic,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ConsumerCommand {
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    message_id: Option<String>,
+    permit_messages: Option<u32>,
+}
+
+/// `None`: it is none, and the session ends.
+pub(crate) fn command(text: &str) -> Option<Command> {
+    let ConsumerCommand { kind, message_id, permit_messages } = serde_json::from_str(text).ok()?;
+    Some(match kind.as_deref() {
+        Some("permit") => Command::Permit(permit_messages?),
+        Some("unsubscribe") => Command::Unsubscribe,
+        Some("negativeAcknowledge") => Command::GiveBack(message_id?),
+        Some("isEndOfTopic") => Command::IsEndOfTopic,
+        // Acknowledgements need no type.
+        _ => Command::Acknowledge(message_id?),
+    })
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct EndOfTopic {
+    pub(crate) end_of_topic: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_of_producers_are_read() {
+        let text = r#"{"payload":"SGVsbG8=","properties":{"a":"b"},"context":"7","key":"k","eventTime":"1970-01-01T00:00:01Z",
+                       "deliverAfterMs":5,"replicationClusters":["east"],"sequenceId":9,"anything":null}"#;
+        let expected = OutgoingMessage {
+            payload: Bytes::from_static(b"Hello"),
+            key: Some("k".to_owned()),
+            properties: vec![("a".to_owned(), "b".to_owned())],
+            event_time_ms: Some(1000),
+            deliver_at_ms: Some(105),
+            replicate_to: vec!["east".to_owned()],
+            ..Default::default()
+        };
+        assert_eq!(message(text, 100), Ok((expected, Some("7".to_owned()))));
+    }
+
+    #[test]
+    fn what_is_no_message_gets_its_code_and_context() {
+        let cases = [
+            ("{", 3, None),
+            ("7", 3, None),
+            (r#"{"context":"7"}"#, 7, Some("7")),
+            (r#"{"payload":"?","context":"7"}"#, 7, Some("7")),
+            (r#"{"payload":"","eventTime":"now"}"#, 7, None),
+            (r#"{"payload":"","encryptionParam":"x"}"#, 7, None),
+        ];
+        for (text, code, context) in cases {
+            let answer = message(text, 0).unwrap_err();
+            assert_eq!((answer.error_code, answer.context.as_deref()), (code, context), "{text}");
+            assert_eq!(answer.result, format!("send-error:{code}"));
+        }
+    }
+
+    #[test]
+    fn answers_have_the_fields_of_the_original() {
+        let text = serde_json::to_string(&Answer::stored(&[8, 1, 16, 2], Some("c".to_owned()))).unwrap();
+        assert_eq!(text, r#"{"result":"ok","messageId":"CAEQAg==","context":"c","errorCode":0}"#);
+        let text = serde_json::to_string(&Answer::failed(Fault::Other, "full".to_owned(), None)).unwrap();
+        assert_eq!(text, r#"{"result":"send-error:8","errorMsg":"full","errorCode":8}"#);
+    }
+
+    #[test]
+    fn commands_of_consumers_are_read() {
+        let id = || "CAEQAg==".to_owned();
+        let cases = [
+            (r#"{"messageId":"CAEQAg=="}"#, Some(Command::Acknowledge(id()))),
+            (r#"{"type":"ack","messageId":"CAEQAg=="}"#, Some(Command::Acknowledge(id()))),
+            (r#"{"type":"negativeAcknowledge","messageId":"CAEQAg=="}"#, Some(Command::GiveBack(id()))),
+            (r#"{"type":"permit","permitMessages":3}"#, Some(Command::Permit(3))),
+            (r#"{"type":"permit"}"#, None),
+            (r#"{"type":"permit","permitMessages":-1}"#, None),
+            (r#"{"type":"unsubscribe"}"#, Some(Command::Unsubscribe)),
+            (r#"{"type":"isEndOfTopic"}"#, Some(Command::IsEndOfTopic)),
+            ("{}", None),
+            ("x", None),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(command(text), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! A session that sends.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use client::{Batching, Client, CompressionType, Producer, ProducerOptions, Receipt, Routing, SendError};
+use pulsar_proto::MessageId;
+use tokio::sync::mpsc;
+use tracing::debug;
+
+use crate::Refused;
+use crate::frames::{self, Answer, Fault};
+use crate::parameters::{BadParameter, Parameters};
+use crate::session::{Over, Session};
+
+pub(crate) struct Producing {
+    producer: Producer,
+    receipts: mpsc::UnboundedReceiver<Receipt>,
+    /// Contexts of messages without an answer, by their tags. Bounded by what the producer takes without receipts.
+    waiting: VecDeque<Waiting>,
+    next_tag: u64,
+    is_batching: bool,
+}
+
+struct Waiting {
+    tag: u64,
+    context: Option<String>,
+    /// One of a batch, even if there are no others in it.
+    is_batched: bool,
+}
+
+pub(crate) async fn open(client: &Client, topic: &str, parameters: &Parameters) -> Result<Producing, Refused> {
+    let (told, receipts) = mpsc::unbounded_channel();
+    let on_receipt = Arc::new(move |receipt: &Receipt| {
+        // Whoever has gone needs no answers.
+        let _ = told.send(receipt.clone());
+    });
+    let options = ProducerOptions { on_receipt: Some(on_receipt), ..options(parameters)? };
+    let is_batching = options.batching.is_some();
+    let producer = client.producer(topic, options).await?;
+    Ok(Producing { producer, receipts, waiting: VecDeque::new(), next_tag: 0, is_batching })
+}
+
+fn options(parameters: &Parameters) -> Result<ProducerOptions, BadParameter> {
+    parameters.without(&["encryptionKeys", "initialSequenceId"])?;
+    if parameters.text("hashingScheme").is_some_and(|scheme| scheme != "JavaStringHash") {
+        return Err(BadParameter::NotThere { name: "hashingScheme" });
+    }
+    let compression = [
+        ("NONE", CompressionType::None),
+        ("LZ4", CompressionType::Lz4),
+        ("ZLIB", CompressionType::Zlib),
+        ("ZSTD", CompressionType::Zstd),
+        ("SNAPPY", CompressionType::Snappy),
+    ];
+    let routing = [
+        ("SinglePartition", Routing::Single),
+        ("RoundRobinPartition", Routing::RoundRobin),
+        // There is nobody who could choose.
+        ("CustomPartition", Routing::Single),
+    ];
+    let defaults = ProducerOptions::default();
+    let batching = match parameters.is_set("batchingEnabled") {
+        true => Some(Batching {
+            max_messages: parameters.number("batchingMaxMessages")?.unwrap_or(1000).max(1),
+            max_delay: parameters.millis("batchingMaxPublishDelay")?.unwrap_or(Duration::from_millis(1)),
+            ..Batching::default()
+        }),
+        false => None,
+    };
+    Ok(ProducerOptions {
+        name: parameters.text("producerName").map(str::to_owned),
+        batching,
+        compression: parameters.choice("compressionType", &compression)?.unwrap_or(defaults.compression),
+        routing: parameters.choice("messageRoutingMode", &routing)?.unwrap_or(Routing::Single),
+        max_pending_messages: parameters
+            .number("maxPendingMessages")?
+            .unwrap_or(defaults.max_pending_messages)
+            .clamp(1, 1000),
+        max_pending_bytes: 16 << 20,
+        // As in Java, 0 is for ever.
+        send_timeout: match parameters.millis("sendTimeoutMillis")? {
+            Some(timeout) => Some(timeout).filter(|timeout| !timeout.is_zero()),
+            None => defaults.send_timeout,
+        },
+        ..defaults
+    })
+}
+
+pub(crate) async fn run(mut producing: Producing, mut session: Session) {
+    let Over = producing.serve(&mut session).await;
+    // What was taken is sent, and who is still there hears of it.
+    producing.producer.flush().await;
+    while let Ok(receipt) = producing.receipts.try_recv() {
+        if producing.answer(&receipt, &mut session).await.is_err() {
+            break;
+        }
+    }
+    session.end().await;
+    producing.producer.close().await;
+}
+
+impl Producing {
+    async fn serve(&mut self, session: &mut Session) -> Over {
+        loop {
+            let done = tokio::select! {
+                receipt = self.receipts.recv() => match receipt {
+                    Some(receipt) => self.answer(&receipt, session).await,
+                    None => Err(Over),
+                },
+                text = session.next() => match text {
+                    Ok(text) => self.send(&text, session).await,
+                    Err(over) => Err(over),
+                },
+            };
+            if let Err(over) = done {
+                return over;
+            }
+        }
+    }
+
+    async fn send(&mut self, text: &str, session: &mut Session) -> Result<(), Over> {
+        let (mut message, context) = match frames::message(text, unix_ms()) {
+            Ok(parsed) => parsed,
+            Err(refusal) => return session.send(&refusal).await,
+        };
+        let tag = self.next_tag;
+        self.next_tag += 1;
+        message.tag = Some(tag);
+        let is_batched = self.is_batching && !message.stands_alone();
+        self.waiting.push_back(Waiting { tag, context, is_batched });
+        // Waits while too many are on their way: the socket is not read then.
+        match self.producer.queue(message).await {
+            Ok(_) => Ok(()),
+            Err(error) => {
+                let context = self.waiting.pop_back().and_then(|waiting| waiting.context);
+                session.send(&failure(&error, context)).await
+            }
+        }
+    }
+
+    async fn answer(&mut self, receipt: &Receipt, session: &mut Session) -> Result<(), Over> {
+        for (index, (tag, _)) in receipt.tags.iter().enumerate() {
+            // One after the other in each partition, so it is near the front.
+            let Some(at) = self.waiting.iter().position(|waiting| waiting.tag == *tag) else { continue };
+            let Some(Waiting { context, is_batched, .. }) = self.waiting.remove(at) else { continue };
+            let answer = match &receipt.outcome {
+                Ok(entry) if is_batched => Answer::stored(&id_in_batch(*entry, index, receipt.messages), context),
+                Ok(entry) => Answer::stored(&entry.to_bytes(0), context),
+                Err(error) => {
+                    debug!(%error, "a message has no receipt");
+                    failure(error, context)
+                }
+            };
+            session.send(&answer).await?;
+        }
+        Ok(())
+    }
+}
+
+fn id_in_batch(entry: MessageId, index: usize, messages: u32) -> Vec<u8> {
+    MessageId { batch_index: index as i32, ..entry }.to_bytes(i32::try_from(messages).unwrap_or(0))
+}
+
+fn failure(error: &SendError, context: Option<String>) -> Answer {
+    Answer::failed(Fault::Other, error.to_string(), context)
+}
+
+#[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}

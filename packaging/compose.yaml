@@ -1,0 +1,12 @@
+# A single node: docker compose up. Load the image first (docker load -i hulse-….image.tar).
+services:
+  hulse:
+    image: hulse:latest
+    ports:
+      - "127.0.0.1:6650:6650"
+      - "127.0.0.1:8080:8080"
+    volumes:
+      - data:/data
+    stop_grace_period: 90s
+volumes:
+  data:

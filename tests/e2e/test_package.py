@@ -1,0 +1,73 @@
+"""What `cargo xtask package` makes, from a clean folder to the first message."""
+
+import filecmp
+import gzip
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import tarfile
+
+import pytest
+
+from hulse import BINARY, Server
+
+
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("packages")
+    subprocess.run([os.environ["HULSE_XTASK"], "package", "--binary", BINARY, "--out", folder], check=True, capture_output=True)
+    return folder
+
+
+def test_the_archive_is_unpacked_and_runs(packages, tmp_path):
+    (archive,) = packages.glob("*.tar.gz")
+    with tarfile.open(archive) as files:
+        files.extractall(tmp_path, filter="data")
+    (folder,) = tmp_path.iterdir()
+    server = Server(tmp_path / "data", "--conf", folder / "standalone.conf", binary=folder / "hulse").start()
+    try:
+        said = subprocess.run([folder / "pulsar-client", "--url", server.url, "produce", "t", "-m", "hello"], capture_output=True, text=True)
+        assert said.returncode == 0, said.stderr
+    finally:
+        server.stop()
+
+
+def test_the_debian_package_is_taken_by_its_tools(packages, tmp_path):
+    if not shutil.which("dpkg-deb"):
+        pytest.skip("dpkg-deb is missing")
+    (package,) = packages.glob("*.deb")
+    fields = subprocess.run(["dpkg-deb", "--field", package, "Package", "Version"], check=True, capture_output=True, text=True)
+    assert fields.stdout.startswith("Package: hulse\nVersion: ")
+    subprocess.run(["dpkg-deb", "--extract", package, tmp_path], check=True)
+    assert filecmp.cmp(tmp_path / "usr/bin/hulse", BINARY, shallow=False)
+    for page, expected in [("hulse", r"hulse\-proxy(1)"), ("hulse-config", r"\-\-strict"), ("hulse-admin", r"set\-retention")]:
+        assert expected in gzip.decompress((tmp_path / f"usr/share/man/man1/{page}.1.gz").read_bytes()).decode()
+    units = (tmp_path / "usr/lib/systemd/system").iterdir()
+    for unit in units:
+        command = next(line for line in unit.read_text().splitlines() if line.startswith("ExecStart="))
+        # Each names a file that the package brings.
+        assert (tmp_path / command.split("--conf ")[1].split()[0].lstrip("/")).is_file(), command
+
+
+def test_the_image_holds_together(packages, tmp_path):
+    """Every part lies under its own digest, and leads to the next."""
+    (image,) = packages.glob("*.image.tar")
+    with tarfile.open(image) as files:
+        files.extractall(tmp_path, filter="data")
+
+    def blob(described):
+        content = (tmp_path / "blobs" / described["digest"].replace(":", "/")).read_bytes()
+        assert "sha256:" + hashlib.sha256(content).hexdigest() == described["digest"] and len(content) == described["size"]
+        return content
+
+    (listed,) = json.loads((tmp_path / "index.json").read_text())["manifests"]
+    manifest = json.loads(blob(listed))
+    config, (layer,) = json.loads(blob(manifest["config"])), manifest["layers"]
+    blob(layer)
+    assert config["rootfs"]["diff_ids"] == [layer["digest"]]
+    (for_docker,) = json.loads((tmp_path / "manifest.json").read_text())
+    assert (tmp_path / for_docker["Config"]).is_file() and (tmp_path / for_docker["Layers"][0]).is_file()
+    with tarfile.open(tmp_path / for_docker["Layers"][0]) as root:
+        assert root.getmember(config["config"]["Entrypoint"][0].lstrip("/")).mode == 0o755

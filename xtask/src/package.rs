@@ -1,0 +1,148 @@
+//! What users install: a binary that needs nothing of its host, as an archive, a Debian package and a container image.
+//!
+//! The files beside the binary lie in `packaging/`. No package tool and no container engine is needed.
+
+mod debian;
+mod image;
+mod manual;
+
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use clap::Parser;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use tar::{Builder, EntryType, Header};
+
+use crate::run::{self, Failed, command, failed};
+
+#[derive(Parser)]
+pub(crate) struct Args {
+    /// Packs this one instead of building one
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
+    /// Where the packages go. None: `packages` in the build folder
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+}
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Names by which the binary is the original's tool.
+const OTHER_NAMES: [&str; 3] = ["pulsar-admin", "pulsar-client", "pulsar-perf"];
+
+pub(crate) fn run(args: &Args) -> Result<(), Failed> {
+    let binary = args.binary.clone().map_or_else(static_binary, Ok)?;
+    let out = args.out.clone().unwrap_or_else(|| run::target().join("packages"));
+    fs::create_dir_all(&out).map_err(failed)?;
+    let pages = manual::pages(&binary)?;
+    let binary = fs::read(binary).map_err(failed)?;
+    for (name, content) in [
+        (format!("hulse-{VERSION}-linux-{}.tar.gz", std::env::consts::ARCH), archive(&binary, &pages)?),
+        (format!("hulse_{VERSION}_{}.deb", architecture()), debian::package(&binary, &pages)?),
+        (format!("hulse-{VERSION}-{}.image.tar", architecture()), image::image(&binary)?),
+    ] {
+        let path = out.join(name);
+        fs::write(&path, &content).map_err(failed)?;
+        println!("{} ({:.1} MB)", path.display(), content.len() as f64 / 1e6);
+    }
+    Ok(())
+}
+
+/// Linked with the C library's own static archive: as fast as any, with the same allocator.
+fn static_binary() -> Result<PathBuf, Failed> {
+    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+    // Sources that were unpacked from an archive have no commit.
+    let version = match run::output("git", &["describe", "--always", "--dirty", "--exclude=*"]) {
+        Ok(commit) => format!("{VERSION} ({})", String::from_utf8_lossy(&commit).trim()),
+        Err(_) => VERSION.to_owned(),
+    };
+    let flags = [("HULSE_VERSION", version.as_str()), ("RUSTFLAGS", "-C target-feature=+crt-static")];
+    let arguments = ["build", "--release", "--locked", "--package", "hulse", "--target", &target];
+    command(&run::cargo_program(), &arguments, &flags)?;
+    Ok(run::target().join(target).join("release/hulse"))
+}
+
+/// As Debian and container images name it.
+fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// One folder, to be unpacked anywhere.
+fn archive(binary: &[u8], pages: &[manual::Page]) -> Result<Vec<u8>, Failed> {
+    let mut files = Files::new(&format!("hulse-{VERSION}/"));
+    files.add("hulse", binary, 0o755)?;
+    for name in OTHER_NAMES {
+        files.link(name, "hulse")?;
+    }
+    for path in ["LICENSE", "README.md", "CHANGELOG.md"] {
+        files.copy(path, Path::new(path), 0o644)?;
+    }
+    for name in ["standalone.conf", "broker.conf", "bookkeeper.conf", "proxy.conf", "compose.yaml", "hulse.service"] {
+        files.copy(name, &Path::new("packaging").join(name), 0o644)?;
+    }
+    for (name, text) in pages {
+        files.add(&format!("man/man1/{name}"), text.as_bytes(), 0o644)?;
+    }
+    zipped(&files.end()?)
+}
+
+fn zipped(content: &[u8]) -> Result<Vec<u8>, Failed> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(content).map_err(failed)?;
+    encoder.finish().map_err(failed)
+}
+
+/// A tar archive of files that belong to root, with no times in it: the same content gives the same bytes.
+struct Files {
+    builder: Builder<Vec<u8>>,
+    prefix: String,
+}
+
+impl Files {
+    fn new(prefix: &str) -> Self {
+        Self { builder: Builder::new(Vec::new()), prefix: prefix.to_owned() }
+    }
+
+    fn entry(&mut self, name: &str, kind: EntryType, mode: u32, owner: u64, content: &[u8]) -> Result<(), Failed> {
+        let mut header = Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_mode(mode);
+        header.set_uid(owner);
+        header.set_gid(owner);
+        header.set_mtime(0);
+        header.set_size(content.len() as u64);
+        self.builder.append_data(&mut header, format!("{}{name}", self.prefix), content).map_err(failed)
+    }
+
+    fn add(&mut self, name: &str, content: &[u8], mode: u32) -> Result<(), Failed> {
+        self.entry(name, EntryType::Regular, mode, 0, content)
+    }
+
+    fn copy(&mut self, name: &str, from: &Path, mode: u32) -> Result<(), Failed> {
+        let content = fs::read(from).map_err(|error| Failed(format!("cannot read {}: {error}", from.display())))?;
+        self.add(name, &content, mode)
+    }
+
+    fn folder(&mut self, name: &str, mode: u32, owner: u64) -> Result<(), Failed> {
+        self.entry(name, EntryType::Directory, mode, owner, &[])
+    }
+
+    fn link(&mut self, name: &str, to: &str) -> Result<(), Failed> {
+        let mut header = Header::new_gnu();
+        header.set_entry_type(EntryType::Symlink);
+        header.set_mode(0o777);
+        header.set_mtime(0);
+        header.set_size(0);
+        self.builder.append_link(&mut header, format!("{}{name}", self.prefix), to).map_err(failed)
+    }
+
+    fn end(self) -> Result<Vec<u8>, Failed> {
+        self.builder.into_inner().map_err(failed)
+    }
+}

@@ -1,0 +1,84 @@
+//! A container image with one layer, in the layout of the Open Container Initiative, with the index that `docker load` wants beside it.
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::{Files, OTHER_NAMES, VERSION, architecture};
+use crate::run::{Failed, failed};
+
+/// Who the server is in the container; no name needs to be known.
+const USER: u64 = 10_000;
+
+pub(super) fn image(binary: &[u8]) -> Result<Vec<u8>, Failed> {
+    let mut files = Files::new("");
+    files.folder("bin/", 0o755, 0)?;
+    files.add("bin/hulse", binary, 0o755)?;
+    for name in OTHER_NAMES {
+        files.link(&format!("bin/{name}"), "hulse")?;
+    }
+    files.folder("data/", 0o700, USER)?;
+    files.folder("tmp/", 0o1777, 0)?;
+    files.folder("etc/", 0o755, 0)?;
+    files.add("etc/passwd", format!("hulse:x:{USER}:{USER}::/data:/bin/false\n").as_bytes(), 0o644)?;
+    let layer = files.end()?;
+
+    let config = json!({
+        "architecture": architecture(),
+        "os": "linux",
+        "config": {
+            "User": format!("{USER}:{USER}"),
+            "Entrypoint": ["/bin/hulse"],
+            "Cmd": ["standalone", "--data-dir", "/data/standalone"],
+            // What runs in a container is reached through ports that somebody has published on purpose.
+            "Env": ["PATH=/bin", "PULSAR_PREFIX_bindAddress=0.0.0.0", "PULSAR_PREFIX_advertisedAddress=localhost"],
+            "ExposedPorts": { "6650/tcp": {}, "8080/tcp": {} },
+            "Volumes": { "/data": {} },
+            "WorkingDir": "/data",
+            "StopSignal": "SIGTERM",
+            "Labels": { "org.opencontainers.image.title": "hulse", "org.opencontainers.image.version": VERSION },
+        },
+        "rootfs": { "type": "layers", "diff_ids": [digest(&layer)] },
+    });
+    let config = text(&config)?;
+    let manifest = text(&json!({
+        "schemaVersion": 2,
+        "mediaType": "application/vnd.oci.image.manifest.v1+json",
+        "config": described("application/vnd.oci.image.config.v1+json", &config),
+        "layers": [described("application/vnd.oci.image.layer.v1.tar", &layer)],
+    }))?;
+    let name = format!("hulse:{VERSION}");
+    let mut listed = described("application/vnd.oci.image.manifest.v1+json", &manifest);
+    listed["annotations"] = json!({ "io.containerd.image.name": format!("docker.io/library/{name}"), "org.opencontainers.image.ref.name": VERSION });
+    let index =
+        json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [listed] });
+    let for_docker = json!([{ "Config": blob(&config), "RepoTags": [name, "hulse:latest"], "Layers": [blob(&layer)] }]);
+
+    let mut image = Files::new("");
+    image.add("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
+    image.add("index.json", &text(&index)?, 0o644)?;
+    image.add("manifest.json", &text(&for_docker)?, 0o644)?;
+    for content in [&config, &manifest, &layer] {
+        image.add(&blob(content), content, 0o644)?;
+    }
+    image.end()
+}
+
+fn text(value: &Value) -> Result<Vec<u8>, Failed> {
+    serde_json::to_vec(value).map_err(failed)
+}
+
+fn described(kind: &str, content: &[u8]) -> Value {
+    json!({ "mediaType": kind, "digest": digest(content), "size": content.len() })
+}
+
+fn digest(content: &[u8]) -> String {
+    format!("sha256:{}", hex(content))
+}
+
+fn blob(content: &[u8]) -> String {
+    format!("blobs/sha256/{}", hex(content))
+}
+
+fn hex(content: &[u8]) -> String {
+    Sha256::digest(content).iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,251 @@
+//! What consumers do: take, acknowledge in every way there is, refuse, hold, stall, and leave.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use client::{Acknowledged, Client, Consumer, ConsumerOptions, InitialPosition, Message, MessageId, SubscriptionType};
+use rand::Rng;
+use rand::rngs::SmallRng;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use super::case::Kind;
+use super::model::{Number, Place};
+use super::topic::{SHARED, Subscription, Topic};
+
+/// One consumer in a task of its own.
+pub(crate) struct Member {
+    leave: Arc<AtomicU8>,
+    task: JoinHandle<()>,
+}
+
+/// How a consumer goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leaving {
+    /// What it owes is sent, and the server told.
+    Closing = 1,
+    /// Its connection goes.
+    Vanishing = 2,
+}
+
+impl Member {
+    /// `own`: on a connection of its own, by which alone it can vanish.
+    pub(crate) fn join(topic: Arc<Topic>, subscription: Subscription, id: u32, own: Option<Client>) -> Self {
+        let leave = Arc::new(AtomicU8::new(0));
+        let task = tokio::spawn(live(topic, subscription, id, own, leave.clone()));
+        Member { leave, task }
+    }
+
+    /// Returns when it has gone.
+    pub(crate) async fn leave(self, how: Leaving) {
+        self.leave.store(how as u8, Ordering::Relaxed);
+        // A panic has been printed.
+        let _ = self.task.await;
+    }
+}
+
+struct Life {
+    topic: Arc<Topic>,
+    subscription: Subscription,
+    id: u32,
+    consumer: Consumer,
+    random: SmallRng,
+    held: Vec<(MessageId, Place)>,
+}
+
+async fn live(topic: Arc<Topic>, subscription: Subscription, id: u32, own: Option<Client>, leave: Arc<AtomicU8>) {
+    let mut random = topic.case.stream(1000 + id);
+    let connection = if own.is_some() { id } else { SHARED };
+    if let Some(client) = &own {
+        topic.add_client(connection, client);
+    }
+    topic.with(subscription, |model| model.joins(id, connection));
+    if let Some(consumer) = subscribe(&topic, subscription, id, connection, &mut random, &leave).await {
+        let mut life = Life { topic: topic.clone(), subscription, id, consumer, random, held: Vec::new() };
+        while leave.load(Ordering::Relaxed) == 0 && topic.check().is_ok() {
+            life.step().await;
+        }
+        topic.with(subscription, |model| model.leaves(id));
+        if leave.load(Ordering::Relaxed) == Leaving::Vanishing as u8
+            && let Some(client) = &own
+        {
+            client.close().await;
+        }
+        life.consumer.close().await;
+    }
+    if let Some(client) = own {
+        topic.remove_client(connection);
+        client.close().await;
+    }
+}
+
+/// `None`: it is to leave.
+async fn subscribe(
+    topic: &Topic,
+    subscription: Subscription,
+    id: u32,
+    connection: u32,
+    random: &mut SmallRng,
+    leave: &AtomicU8,
+) -> Option<Consumer> {
+    let tried = subscription == Subscription::Tried;
+    let options = ConsumerOptions {
+        subscription_type: if tried { topic.case.subscription_type() } else { SubscriptionType::Exclusive },
+        initial_position: InitialPosition::Earliest,
+        name: Some(format!("consumer-{id}")),
+        receiver_queue: [1, 10, 100, 1000][random.random_range(0..4)],
+        ack_delay: Duration::from_millis([0, 10, 100][random.random_range(0..3)]),
+        batch_index_ack: topic.case.batch_index,
+        redelivery_delay: Duration::from_millis(random.random_range(1..200)),
+        ..Default::default()
+    };
+    let name = [format!("persistent://public/default/{}", topic.case.topic())];
+    let mut refused = None;
+    // While the server is away, or still sees an exclusive consumer that has just gone.
+    for _ in 0..3000 {
+        if leave.load(Ordering::Relaxed) != 0 || topic.check().is_err() {
+            return None;
+        }
+        let client = topic.client(connection)?;
+        match client.subscribe(&name, subscription.name(), options.clone()).await {
+            Ok(consumer) => return Some(consumer),
+            Err(error) => refused = Some(crate::run::failed(error).0),
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+    topic.fails(&format!("consumer {id} cannot subscribe: {}", refused.unwrap_or_default()));
+    None
+}
+
+impl Life {
+    async fn step(&mut self) {
+        match self.consumer.try_receive() {
+            Some(received) => self.take(received).await,
+            None => {
+                self.topic.with(self.subscription, |model| model.queue_is_empty(self.id));
+                self.settle_held().await;
+                if let Ok(received) = timeout(Duration::from_millis(20), self.consumer.receive()).await {
+                    self.take(received).await;
+                }
+            }
+        }
+    }
+
+    async fn take(&mut self, received: Result<Message, client::ReceiveError>) {
+        let message = match received {
+            Ok(message) => message,
+            Err(error) => return self.topic.fails(&format!("consumer {}: {}", self.id, crate::run::failed(error).0)),
+        };
+        let id = message.id().id();
+        let place = Place {
+            partition: u32::try_from(id.partition).unwrap_or(0),
+            ledger: id.ledger_id,
+            entry: id.entry_id,
+            index: id.batch_index.max(0),
+        };
+        let text = message.payload.split(|byte| *byte == b' ').next().and_then(|text| std::str::from_utf8(text).ok());
+        let number: Number = text.and_then(|text| text.parse().ok()).unwrap_or(Number::MAX);
+        let delivered = self.topic.with(self.subscription, |model| model.delivered(self.id, number, place));
+        if let Err(broken) = delivered {
+            return self.topic.broke(self.subscription, &broken);
+        }
+        self.held.push((message.id(), place));
+        if self.subscription == Subscription::Audit {
+            return self.acknowledge_through(false).await;
+        }
+        if self.topic.is_calm() {
+            // Each receipt waits for the disk.
+            let with_receipt = self.random.random_range(0..10) == 0;
+            return self.acknowledge(self.held.len() - 1, with_receipt).await;
+        }
+        let ordered = self.is_in_order();
+        match self.random.random_range(0..1000) {
+            0..500 => self.acknowledge(self.held.len() - 1, false).await,
+            500..650 => self.acknowledge(self.held.len() - 1, true).await,
+            650..750 if ordered => self.acknowledge_through(false).await,
+            750..850 if ordered => self.acknowledge_through(true).await,
+            850..880 => self.refuse(),
+            880..884 => self.give_everything_back().await,
+            // With a queue that fills up meanwhile.
+            884..890 => sleep(Duration::from_millis(self.random.random_range(50..500))).await,
+            _ => {}
+        }
+    }
+
+    fn is_in_order(&self) -> bool {
+        matches!(self.topic.case.kind, Kind::Exclusive | Kind::Failover)
+    }
+
+    /// Some of what was left for later; in the end all of it.
+    async fn settle_held(&mut self) {
+        while !self.held.is_empty() && (self.topic.is_calm() || self.random.random_range(0..4) == 0) {
+            let which = self.random.random_range(0..self.held.len());
+            let with_receipt = self.random.random_range(0..4) == 0;
+            self.acknowledge(which, with_receipt).await;
+        }
+    }
+
+    async fn acknowledge(&mut self, which: usize, with_receipt: bool) {
+        let (id, place) = self.held.remove(which);
+        self.topic.with(self.subscription, |model| model.acknowledged(self.id, place));
+        if !with_receipt {
+            return self.told(self.consumer.acknowledge(id));
+        }
+        // An error means that nothing is known, and the message may come again.
+        if let Ok(Acknowledged::Stored) = self.consumer.acknowledge_confirmed(id).await {
+            self.topic.with(self.subscription, |model| match self.topic.case.batch_index {
+                true => model.confirmed(self.id, place),
+                false => model.confirmed_entry(self.id, place),
+            });
+        }
+    }
+
+    /// Up to the last message that was taken.
+    async fn acknowledge_through(&mut self, with_receipt: bool) {
+        let Some((id, place)) = self.held.pop() else { return };
+        self.held.retain(|(_, at)| at.partition != place.partition || *at > place);
+        self.topic.with(self.subscription, |model| model.acknowledged_through(self.id, place));
+        if !with_receipt {
+            return self.told(self.consumer.acknowledge_cumulative(id));
+        }
+        if let Ok(outcome) = self.consumer.acknowledge_cumulative_confirmed(id).await {
+            let last = match outcome {
+                Acknowledged::Stored => place,
+                Acknowledged::WithItsBatch => Place { index: -1, ..place },
+            };
+            self.topic.with(self.subscription, |model| model.confirmed_through(self.id, last));
+        }
+    }
+
+    fn refuse(&mut self) {
+        let Some((id, place)) = self.held.pop() else { return };
+        self.topic.with(self.subscription, |model| model.refused(self.id, place));
+        self.told(self.consumer.negative_acknowledge(id));
+    }
+
+    async fn give_everything_back(&mut self) {
+        if self.is_in_order() {
+            self.held.clear();
+            self.topic.with(self.subscription, |model| model.rewinds(self.id));
+            return self.consumer.redeliver_unacknowledged();
+        }
+        let topic = self.topic.clone();
+        let _turn = topic.turns.lock().await;
+        let began = self.topic.with(self.subscription, |model| {
+            let began = model.now();
+            model.doubts(Some(self.id), "gives everything back");
+            began
+        });
+        self.held.clear();
+        self.consumer.redeliver_unacknowledged();
+        self.topic.hear_out().await;
+        self.topic.with(self.subscription, |model| model.settled(Some(self.id), began));
+    }
+
+    fn told(&self, done: Result<(), client::AckError>) {
+        if let Err(error) = done {
+            self.topic.fails(&format!("consumer {}: {error}", self.id));
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! What happened, for whoever has to find out why a promise was broken.
+
+use std::fmt;
+
+use super::model::{Number, Place};
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Event {
+    Sent { number: Number },
+    Stored { number: Number, place: Place },
+    Joins { consumer: u32, connection: u32 },
+    Leaves { consumer: u32 },
+    Rewinds { consumer: u32 },
+    Doubts { consumer: Option<u32>, why: &'static str },
+    Settled { consumer: Option<u32> },
+    Ended,
+    Delivered { consumer: u32, number: Number, place: Place },
+    Acknowledged { consumer: u32, number: Number },
+    Confirmed { consumer: u32, number: Number },
+    Refused { consumer: u32, number: Number },
+}
+
+#[derive(Default)]
+pub(crate) struct History {
+    /// Milliseconds since the schedule began; whoever reports events keeps it.
+    pub(crate) now_ms: u64,
+    events: Vec<(u64, Event)>,
+    deliveries: usize,
+}
+
+/// Lines that are shown of a longer history: the last ones.
+const SHOWN: usize = 80;
+
+impl History {
+    pub(crate) fn push(&mut self, event: Event) {
+        self.deliveries += usize::from(matches!(event, Event::Delivered { .. }));
+        self.events.push((self.now_ms, event));
+    }
+
+    pub(crate) fn deliveries(&self) -> usize {
+        self.deliveries
+    }
+
+    pub(crate) fn whole(&self) -> String {
+        self.events.iter().map(line).collect::<Vec<_>>().join("\n")
+    }
+
+    /// What happened to these messages, and to consumers and server since the first of them was sent.
+    pub(crate) fn of(&self, messages: &[Number]) -> String {
+        let is_about = |event: &Event| event.number().is_none_or(|number| messages.contains(&number));
+        let first = self.events.iter().position(|(_, event)| event.number().is_some() && is_about(event));
+        let lines: Vec<String> =
+            self.events[first.unwrap_or(0)..].iter().filter(|(_, event)| is_about(event)).map(line).collect();
+        let left_out = lines.len().saturating_sub(SHOWN);
+        let dots = if left_out > 0 { format!("({left_out} lines before)\n") } else { String::new() };
+        dots + &lines[left_out..].join("\n")
+    }
+}
+
+fn line((at, event): &(u64, Event)) -> String {
+    format!("{at:>7} ms  {event}")
+}
+
+impl Event {
+    fn number(&self) -> Option<Number> {
+        match *self {
+            Event::Sent { number }
+            | Event::Stored { number, .. }
+            | Event::Delivered { number, .. }
+            | Event::Acknowledged { number, .. }
+            | Event::Confirmed { number, .. }
+            | Event::Refused { number, .. } => Some(number),
+            Event::Joins { .. }
+            | Event::Leaves { .. }
+            | Event::Rewinds { .. }
+            | Event::Doubts { .. }
+            | Event::Settled { .. }
+            | Event::Ended => None,
+        }
+    }
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Event::Sent { number } => write!(f, "message {number} is sent"),
+            Event::Stored { number, place } => write!(f, "message {number} has a receipt: {place}"),
+            Event::Joins { consumer, connection } => write!(f, "consumer {consumer} joins on connection {connection}"),
+            Event::Leaves { consumer } => write!(f, "consumer {consumer} leaves"),
+            Event::Rewinds { consumer } => write!(f, "consumer {consumer} gives everything back"),
+            Event::Doubts { consumer: None, why } => write!(f, "{why}"),
+            Event::Doubts { consumer: Some(consumer), why } => write!(f, "consumer {consumer} {why}"),
+            Event::Settled { consumer: None } => write!(f, "everything sent before that has arrived"),
+            Event::Settled { consumer: Some(consumer) } => {
+                write!(f, "everything sent before that to consumer {consumer} has arrived")
+            }
+            Event::Ended => write!(f, "the server has ended"),
+            Event::Delivered { consumer, number, place } => {
+                write!(f, "consumer {consumer} is given message {number} ({place})")
+            }
+            Event::Acknowledged { consumer, number } => write!(f, "consumer {consumer} acknowledges message {number}"),
+            Event::Confirmed { consumer, number } => {
+                write!(f, "consumer {consumer} has the receipt of that for message {number}")
+            }
+            Event::Refused { consumer, number } => write!(f, "consumer {consumer} refuses message {number}"),
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! All topics of one seed at the same time on one server, which is ended and started again meanwhile.
+
+use std::fmt;
+use std::ops::AddAssign;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Client, ClientOptions, Producer};
+use rand::Rng;
+use tokio::sync::Mutex as Turns;
+use tokio::time::sleep;
+
+use super::case::{Case, Kind, stream};
+use super::consumer::{Leaving, Member};
+use super::model::Broken;
+use super::server::{End, Server};
+use super::topic::{self, Subscription, Topic};
+use crate::bench::now;
+use crate::run::{Failed, failed};
+
+/// How long everybody does what he likes.
+const UNREST: Duration = Duration::from_secs(5);
+
+/// Nothing more comes after so long without anything: longer than any client or server waits before it tries again.
+const SILENCE: Duration = Duration::from_secs(60);
+
+/// Counts for the line that is printed.
+#[derive(Default)]
+pub(crate) struct Figures {
+    schedules: usize,
+    messages: usize,
+    deliveries: usize,
+    confirmed: usize,
+    kills: usize,
+    stops: usize,
+}
+
+/// Plays a schedule to its end, with everything taken and acknowledged.
+///
+/// # Errors
+/// A promise was broken, or the server did not do what it was told.
+pub(crate) async fn play(server: &mut Server, seed: u64, kinds: &[Kind]) -> Result<Figures, Failed> {
+    server.end(End::Stop).await?;
+    server.configure(vec![
+        format!("acknowledgmentAtBatchIndexLevelEnabled={}", Case::has_batch_index(seed)),
+        // So that ledgers end, and are deleted, between the restarts.
+        "managedLedgerMaxEntriesPerLedger=200".to_owned(),
+        "managedLedgerMinLedgerRolloverTimeMinutes=0".to_owned(),
+    ]);
+    server.start().await?;
+    let client = client_of(&server.address())?;
+    let turns = Arc::new(Turns::new(()));
+    let mut topics = Vec::new();
+    for kind in kinds {
+        topics.push(Topic::create(Case::new(seed, *kind), &client, server, turns.clone()).await?);
+    }
+    let mut plays = Vec::new();
+    for topic in &topics {
+        let cast = prepare(topic, &client, server.address()).await?;
+        plays.push(tokio::spawn(play_topic(topic.clone(), cast)));
+    }
+
+    let mut figures = Figures { schedules: topics.len(), ..Default::default() };
+    let mut random = stream(seed, 0, 0);
+    let calm_at = now() + UNREST;
+    while now() < calm_at && topics.iter().all(|topic| topic.check().is_ok()) {
+        sleep(Duration::from_millis(random.random_range(300..2500))).await;
+        let end = if random.random_range(0..3) == 0 { End::Stop } else { End::Kill };
+        restart(server, &topics, &turns, end).await?;
+        *(if end == End::Kill { &mut figures.kills } else { &mut figures.stops }) += 1;
+    }
+    topics.iter().for_each(|topic| topic.calm_down());
+    let mut ends = Vec::new();
+    for play in plays {
+        ends.push(play.await.map_err(failed)?);
+    }
+    topics.iter().try_for_each(|topic| topic.check())?;
+    let ends = ends.into_iter().collect::<Result<Vec<Cast>, Failed>>()?;
+
+    // Whatever was promised holds for the next process, too.
+    restart(server, &topics, &turns, End::Kill).await?;
+    for (topic, cast) in topics.iter().zip(ends) {
+        finish(topic, cast).await?;
+        let [messages, deliveries, confirmed] = topic.with(Subscription::Tried, |model| model.figures());
+        figures += Figures { messages, deliveries, confirmed, ..Default::default() };
+    }
+    client.close().await;
+    match server.complaints()[..] {
+        [] => Ok(figures),
+        ref lines => Err(Failed(format!("the server complains:\n{}", lines.join("\n")))),
+    }
+}
+
+fn client_of(address: &str) -> Result<Client, Failed> {
+    let url = format!("pulsar://{address}").parse().map_err(failed)?;
+    Ok(Client::new(url, ClientOptions { longest_backoff: Duration::from_millis(400), ..Default::default() }))
+}
+
+async fn restart(server: &mut Server, topics: &[Arc<Topic>], turns: &Turns<()>, end: End) -> Result<(), Failed> {
+    let _turn = turns.lock().await;
+    let why = if end == End::Kill { "the server is killed" } else { "the server is stopped" };
+    for topic in topics {
+        topic.doubts(why);
+    }
+    server.end(end).await?;
+    for topic in topics {
+        topic.hear_out().await;
+        topic.ended();
+    }
+    server.start().await
+}
+
+/// Who acts on a topic.
+struct Cast {
+    producers: Vec<Producer>,
+    audit: Member,
+    members: Vec<Member>,
+    /// How many consumers there have been.
+    joined: u32,
+    address: String,
+}
+
+/// Both subscriptions are there before the first message.
+async fn prepare(topic: &Arc<Topic>, client: &Client, address: String) -> Result<Cast, Failed> {
+    let audit = Member::join(topic.clone(), Subscription::Audit, 1, None);
+    let members = vec![Member::join(topic.clone(), Subscription::Tried, 2, None)];
+    while !topic.has_subscriptions().await {
+        topic.check()?;
+        sleep(Duration::from_millis(10)).await;
+    }
+    Ok(Cast { producers: topic::producers(topic, client).await?, audit, members, joined: 2, address })
+}
+
+/// Returns when everybody is calm and everything is acknowledged.
+async fn play_topic(topic: Arc<Topic>, mut cast: Cast) -> Result<Cast, Failed> {
+    let mut random = topic.case.stream(1);
+    let sending = tokio::spawn(topic::send(topic.clone(), std::mem::take(&mut cast.producers)));
+    while !topic.is_calm() && topic.check().is_ok() {
+        sleep(Duration::from_millis(random.random_range(5..400))).await;
+        let place = random.random_range(0..cast.members.len().max(1));
+        let how = if random.random_range(0..2) == 0 { Leaving::Closing } else { Leaving::Vanishing };
+        match random.random_range(0..10) {
+            0 => topic.unload().await,
+            1..5 if !cast.members.is_empty() => cast.members.swap_remove(place).leave(how).await,
+            _ if cast.members.len() < topic.case.most_consumers() => {
+                cast.join(&topic, random.random_range(0..2) == 0)?
+            }
+            _ => {}
+        }
+    }
+    if cast.members.is_empty() {
+        cast.join(&topic, false)?;
+    }
+    cast.producers = sending.await.map_err(failed)??;
+    drain(&topic).await;
+    Ok(cast)
+}
+
+impl Cast {
+    /// `own`: on a connection of its own.
+    fn join(&mut self, topic: &Arc<Topic>, own: bool) -> Result<(), Failed> {
+        self.joined += 1;
+        let own = own.then(|| client_of(&self.address)).transpose()?;
+        self.members.push(Member::join(topic.clone(), Subscription::Tried, self.joined, own));
+        Ok(())
+    }
+}
+
+/// Waits until everything is taken and acknowledged.
+async fn drain(topic: &Topic) {
+    let mut last = (now(), [0; 2]);
+    while topic.check().is_ok() {
+        let mut open = Vec::new();
+        for subscription in Subscription::ALL {
+            let unfinished = topic.with(subscription, |model| model.unfinished());
+            let backlog = topic.backlog(subscription).await;
+            if !unfinished.is_empty() || backlog != Some(0) {
+                open.push((subscription, unfinished, backlog));
+            }
+        }
+        let Some((subscription, unfinished, backlog)) = open.first() else { return };
+        let deliveries = Subscription::ALL.map(|subscription| topic.with(subscription, |model| model.figures()[1]));
+        if deliveries != last.1 {
+            last = (now(), deliveries);
+        } else if now() - last.0 > SILENCE {
+            let stats = topic.stats(*subscription).await.unwrap_or_default();
+            let what =
+                format!("nothing comes any more, but {unfinished:?} are open and the backlog is {backlog:?}: {stats}");
+            let messages = unfinished.iter().take(1).copied().collect();
+            topic.broke(*subscription, &Broken { what, messages });
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// One more message for each partition shows that the next process gives out what is new, and nothing else that was confirmed.
+async fn finish(topic: &Topic, Cast { producers, audit, members, .. }: Cast) -> Result<(), Failed> {
+    for partition in 0..topic.case.partitions {
+        topic::send_one(topic, &producers, partition, None, 0).await?;
+    }
+    drain(topic).await;
+    for member in members.into_iter().chain([audit]) {
+        member.leave(Leaving::Closing).await;
+    }
+    for producer in producers {
+        producer.close().await;
+    }
+    for (subscription, other) in
+        [(Subscription::Tried, Subscription::Audit), (Subscription::Audit, Subscription::Tried)]
+    {
+        if let Err(broken) = topic.check_whole(subscription, other) {
+            topic.broke(subscription, &broken);
+        }
+    }
+    topic.delete().await;
+    topic.check()
+}
+
+impl AddAssign for Figures {
+    fn add_assign(&mut self, other: Self) {
+        self.schedules += other.schedules;
+        self.messages += other.messages;
+        self.deliveries += other.deliveries;
+        self.confirmed += other.confirmed;
+        self.kills += other.kills;
+        self.stops += other.stops;
+    }
+}
+
+impl fmt::Display for Figures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Figures { schedules, messages, deliveries, confirmed, kills, stops } = self;
+        write!(f, "{schedules} schedules, {messages} messages, {deliveries} deliveries, ")?;
+        write!(f, "{confirmed} acknowledgements with a receipt, {kills} kills, {stops} stops")
+    }
+}

@@ -1,0 +1,295 @@
+//! One topic under test: its two subscriptions with their models, what is sent to it, and the first promise that was broken.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use client::{Batching, Client, OutgoingMessage, Producer, ProducerOptions, Receipt};
+use rand::Rng;
+use tokio::sync::Mutex as Turns;
+use tokio::time::{sleep, timeout};
+
+use super::case::{BATCH_DELAY, Case};
+use super::model::{Broken, Model, Number, Order, Place, Rules};
+use super::server::{Rest, Server};
+use crate::bench::{locked, now};
+use crate::run::{Failed, failed};
+
+/// The subscription whose consumers do what they like, and one that reads the topic along.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Subscription {
+    Tried,
+    Audit,
+}
+
+impl Subscription {
+    pub(crate) const ALL: [Self; 2] = [Self::Tried, Self::Audit];
+
+    pub(crate) fn name(self) -> &'static str {
+        ["tried", "audit"][self as usize]
+    }
+}
+
+pub(crate) struct Topic {
+    pub(crate) case: Case,
+    pub(crate) rest: Rest,
+    /// Where whole histories go.
+    folder: PathBuf,
+    /// By the number that the models know them by.
+    clients: std::sync::Mutex<BTreeMap<u32, Client>>,
+    models: [std::sync::Mutex<Model>; 2],
+    broken: std::sync::Mutex<Option<String>>,
+    began: Instant,
+    /// Consumers take and acknowledge everything from now on.
+    calm: AtomicBool,
+    /// Whoever makes the server take messages back, until everything sent before has arrived.
+    pub(crate) turns: Arc<Turns<()>>,
+}
+
+/// The connection that most consumers share.
+pub(crate) const SHARED: u32 = 0;
+
+impl Topic {
+    /// Creates it on the server.
+    pub(crate) async fn create(
+        case: Case,
+        client: &Client,
+        server: &Server,
+        turns: Arc<Turns<()>>,
+    ) -> Result<Arc<Self>, Failed> {
+        let audit = Rules { order: Order::Partitions, one_holder: false };
+        let model = |rules| std::sync::Mutex::new(Model::new(rules));
+        let rest = server.rest();
+        let topic = Topic {
+            case,
+            rest,
+            folder: server.folder().to_owned(),
+            clients: std::sync::Mutex::new(BTreeMap::from([(SHARED, client.clone())])),
+            models: [model(case.rules()), model(audit)],
+            broken: std::sync::Mutex::default(),
+            began: now(),
+            calm: AtomicBool::new(false),
+            turns,
+        };
+        if case.partitions > 1 {
+            let answer = rest.call("PUT", &topic.path("/partitions"), &case.partitions.to_string()).await;
+            if !matches!(answer, Ok((204, _))) {
+                return Err(Failed(format!("cannot create {}: {answer:?}", case.topic())));
+            }
+        }
+        Ok(Arc::new(topic))
+    }
+
+    pub(crate) fn path(&self, rest: &str) -> String {
+        format!("/admin/v2/persistent/public/default/{}{rest}", self.case.topic())
+    }
+
+    pub(crate) fn with<T>(&self, subscription: Subscription, act: impl FnOnce(&mut Model) -> T) -> T {
+        let mut model = locked(&self.models[subscription as usize]);
+        model.history.now_ms = u64::try_from((now() - self.began).as_millis()).unwrap_or(u64::MAX);
+        act(&mut model)
+    }
+
+    fn with_both(&self, mut act: impl FnMut(&mut Model)) {
+        Subscription::ALL.into_iter().for_each(|subscription| self.with(subscription, &mut act));
+    }
+
+    /// Only the first one counts.
+    pub(crate) fn broke(&self, subscription: Subscription, broken: &Broken) {
+        let (history, whole) =
+            self.with(subscription, |model| (model.history.of(&broken.messages), model.history.whole()));
+        let file = self.folder.join(format!("{}-{}.history", self.case.topic(), subscription.name()));
+        // It is a help only: what matters is printed.
+        let _ = std::fs::write(file, whole);
+        self.fails(&format!("{} (subscription `{}`)\n{history}", broken.what, subscription.name()));
+    }
+
+    pub(crate) fn fails(&self, why: &str) {
+        locked(&self.broken).get_or_insert_with(|| format!("{}: {why}", self.case));
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Failed> {
+        locked(&self.broken).clone().map_or(Ok(()), |why| Err(Failed(why)))
+    }
+
+    pub(crate) fn is_calm(&self) -> bool {
+        self.calm.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn calm_down(&self) {
+        self.calm.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add_client(&self, connection: u32, client: &Client) {
+        locked(&self.clients).insert(connection, client.clone());
+    }
+
+    pub(crate) fn client(&self, connection: u32) -> Option<Client> {
+        locked(&self.clients).get(&connection).cloned()
+    }
+
+    pub(crate) fn remove_client(&self, connection: u32) -> Option<Client> {
+        locked(&self.clients).remove(&connection)
+    }
+
+    /// Returns when everything that the server had sent before has arrived, also if it has ended.
+    pub(crate) async fn hear_out(&self) {
+        let clients: Vec<Client> = locked(&self.clients).values().cloned().collect();
+        for client in clients {
+            // An answer may overtake messages that wait to be written. They are written before the next answers.
+            for _ in 0..3 {
+                // An error means that the connection has been read to its end.
+                let _ = timeout(Duration::from_secs(30), client.topics_of("public/default")).await;
+            }
+        }
+    }
+
+    pub(crate) fn doubts(&self, why: &'static str) -> [u64; 2] {
+        let began = Subscription::ALL.map(|subscription| self.with(subscription, |model| model.now()));
+        self.with_both(|model| model.doubts(None, why));
+        began
+    }
+
+    pub(crate) fn ended(&self) {
+        self.with_both(Model::ended);
+    }
+
+    /// Moves the topic, which closes it and opens it again.
+    pub(crate) async fn unload(&self) {
+        let _turn = self.turns.lock().await;
+        let began = self.doubts("the topic is unloaded");
+        let answer = self.rest.call("PUT", &self.path("/unload"), "").await;
+        self.hear_out().await;
+        let is_done = matches!(answer, Ok((204, _)));
+        for (subscription, began) in Subscription::ALL.into_iter().zip(began) {
+            // If it is not known to have moved, consumers may have what they had.
+            self.with(subscription, |model| model.settled(None, if is_done { began } else { 0 }));
+        }
+        if !is_done {
+            self.fails(&format!("cannot unload the topic: {answer:?}"));
+        }
+    }
+
+    pub(crate) async fn delete(&self) {
+        let parts = if self.case.partitions > 1 { "/partitions" } else { "" };
+        let answer = self.rest.call("DELETE", &self.path(&format!("{parts}?force=true")), "").await;
+        if !matches!(answer, Ok((204, _))) {
+            self.fails(&format!("cannot delete the topic: {answer:?}"));
+        }
+    }
+
+    /// Messages that the server counts as not acknowledged. `None`: it cannot say, or there is no such subscription.
+    pub(crate) async fn backlog(&self, subscription: Subscription) -> Option<u64> {
+        self.stats(subscription).await?["msgBacklog"].as_u64()
+    }
+
+    /// What the server tells of a subscription.
+    pub(crate) async fn stats(&self, subscription: Subscription) -> Option<serde_json::Value> {
+        let kind = if self.case.partitions > 1 { "/partitioned-stats" } else { "/stats" };
+        let (_, body) = self.rest.call("GET", &self.path(kind), "").await.ok()?;
+        let mut stats: serde_json::Value = serde_json::from_str(&body).ok()?;
+        Some(stats["subscriptions"][subscription.name()].take())
+    }
+
+    /// Whether each partition has both subscriptions.
+    pub(crate) async fn has_subscriptions(&self) -> bool {
+        for partition in 0..self.case.partitions {
+            let suffix = if self.case.partitions > 1 { format!("-partition-{partition}") } else { String::new() };
+            let Ok((200, names)) = self.rest.call("GET", &self.path(&format!("{suffix}/subscriptions")), "").await
+            else {
+                return false;
+            };
+            if !Subscription::ALL.iter().all(|subscription| names.contains(subscription.name())) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// After everything: each subscription has had what the other had.
+    pub(crate) fn check_whole(&self, subscription: Subscription, other: Subscription) -> Result<(), Broken> {
+        let other = locked(&self.models[other as usize]);
+        self.with(subscription, |model| model.check_whole(&other))
+    }
+}
+
+/// One for each partition.
+pub(crate) async fn producers(topic: &Arc<Topic>, client: &Client) -> Result<Vec<Producer>, Failed> {
+    let case = topic.case;
+    let mut producers = Vec::new();
+    for partition in 0..case.partitions {
+        let told = topic.clone();
+        let options = ProducerOptions {
+            batching: case.batched.then_some(Batching {
+                max_messages: 10,
+                max_delay: BATCH_DELAY,
+                ..Default::default()
+            }),
+            send_timeout: None,
+            on_receipt: Some(Arc::new(move |receipt: &Receipt| told.stored(partition, receipt))),
+            ..Default::default()
+        };
+        let suffix = if case.partitions > 1 { format!("-partition-{partition}") } else { String::new() };
+        let name = format!("persistent://public/default/{}{suffix}", case.topic());
+        producers.push(client.producer(&name, options).await.map_err(failed)?);
+    }
+    Ok(producers)
+}
+
+/// Sends until the topic is calm, and returns when everything has a receipt.
+pub(crate) async fn send(topic: Arc<Topic>, producers: Vec<Producer>) -> Result<Vec<Producer>, Failed> {
+    let mut random = topic.case.stream(0);
+    while !topic.is_calm() && topic.check().is_ok() {
+        burst(&topic, &producers, &mut random).await?;
+        sleep(Duration::from_millis(random.random_range(0..30))).await;
+    }
+    for producer in &producers {
+        producer.flush().await;
+    }
+    Ok(producers)
+}
+
+async fn burst(topic: &Topic, producers: &[Producer], random: &mut impl Rng) -> Result<(), Failed> {
+    let case = topic.case;
+    let one_key = random.random_range(0..case.keys.max(1));
+    for _ in 0..random.random_range(1..20) {
+        // Entries have one key each: servers do not look into batches, so with others no order can be kept.
+        let key = if case.batched { one_key } else { random.random_range(0..case.keys.max(1)) };
+        let partition = if case.keys > 0 { key % case.partitions } else { random.random_range(0..case.partitions) };
+        let padding = [0, 100, 3000][random.random_range(0..3)];
+        send_one(topic, producers, partition, (case.keys > 0).then(|| format!("key-{key}")), padding).await?;
+    }
+    producers.iter().for_each(Producer::end_batches);
+    Ok(())
+}
+
+pub(crate) async fn send_one(
+    topic: &Topic,
+    producers: &[Producer],
+    partition: u32,
+    key: Option<String>,
+    padding: usize,
+) -> Result<(), Failed> {
+    let mut number = 0;
+    // The same in both.
+    topic.with_both(|model| number = model.sent(partition, key.as_deref()));
+    let payload = format!("{number} {}", ".".repeat(padding)).into();
+    let message = OutgoingMessage { payload, key, tag: Some(number as u64), ..Default::default() };
+    producers[partition as usize].queue(message).await.map(drop).map_err(failed)
+}
+
+impl Topic {
+    fn stored(&self, partition: u32, receipt: &Receipt) {
+        match &receipt.outcome {
+            Ok(id) => {
+                for ((number, _), index) in receipt.tags.iter().zip(0..) {
+                    let place = Place { partition, ledger: id.ledger_id, entry: id.entry_id, index };
+                    self.with_both(|model| model.stored(*number as Number, place));
+                }
+            }
+            Err(error) => self.fails(&format!("message {:?} was not stored: {error}", receipt.tags)),
+        }
+    }
+}
