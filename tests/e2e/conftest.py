@@ -1,4 +1,6 @@
+import os
 import pathlib
+import random
 import subprocess
 import sys
 
@@ -87,3 +89,9 @@ def small_disk(tmp_path):
             pytest.skip(f"a file system of its own cannot be had here: {error} {getattr(error, 'stderr', b'')!r}")
     yield folder
     subprocess.run(["umount", folder], check=True)
+
+
+@pytest.fixture(autouse=True)
+def seeded(request):
+    """A test draws the same numbers in every run; HULSE_E2E_SEED gives it others."""
+    random.seed(request.node.name + os.environ.get("HULSE_E2E_SEED", ""))

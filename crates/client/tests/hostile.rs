@@ -16,3 +16,8 @@ proptest! {
         read_everything::read_everything(&[&[kind], text.as_bytes()].concat());
     }
 }
+
+#[test]
+fn the_name_of_a_parameter_is_no_secret() {
+    read_everything::read_everything(b"\x02tlsCertFile:");
+}

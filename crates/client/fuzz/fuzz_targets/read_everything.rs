@@ -13,9 +13,11 @@ pub(crate) fn read_everything(input: &[u8]) {
         _ if text.contains("https") => {}
         _ => {
             for plugin in ["token", "basic", "tls", "oauth2", &text] {
-                if let Err(error) = Credentials::from_plugin(plugin, &text) {
-                    assert!(plugin == text || text.len() < 8 || !error.to_string().contains(&*text), "{error}");
-                }
+                let quotes = |given| {
+                    Credentials::from_plugin(plugin, given).is_err_and(|error| error.to_string().contains(&*text))
+                };
+                // What is also said when nothing is given, such as the name of a parameter, is not taken from the text.
+                assert!(plugin == text || text.len() < 8 || !quotes(&text) || quotes(""), "{plugin} repeats {text}");
             }
         }
     }
