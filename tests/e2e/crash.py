@@ -144,10 +144,15 @@ def main(arguments=None):
     client = pulsar.Client(server.url)
     consumer = client.subscribe(TOPIC, "audit", initial_position=pulsar.InitialPosition.Earliest)
     seen = {producer.name_: [] for producer in producers}
+    silences = 0
     while True:
         try:
             message = consumer.receive(2000)
         except pulsar.Timeout:
+            # A pause is no loss: what has a receipt is waited for, a minute in all.
+            silences += 1
+            if silences < 30 and any(p.received.difference(seen[p.name_]) for p in producers):
+                continue
             break
         name, number = message.data().split(b":")[:2]
         seen[name.decode()].append(int(number))

@@ -162,6 +162,9 @@ async fn changed_files_are_taken_and_damaged_ones_are_not() {
     replace("server", "strange");
     assert!(shake_hands(&server, &client).await.is_ok(), "its key is not there yet");
     replace("server.key", "strange.key");
+    // The keys are of one length, and the clock of the file system may not have moved since the first was written.
+    let key = fs::File::options().write(true).open(files.path("server.key")).unwrap();
+    key.set_modified(std::time::UNIX_EPOCH).unwrap();
     assert!(shake_hands(&server, &client).await.unwrap_err().contains("UnknownIssuer"));
 }
 

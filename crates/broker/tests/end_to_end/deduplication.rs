@@ -199,19 +199,14 @@ async fn a_producer_that_comes_back_hears_what_became_of_its_messages() {
     // The second 1 and the 0 are answered after what was sent before them.
     give(&producer, [1, 2, 0, 1]);
     // The connection breaks.
+    drop(producer);
     let mut other = Client::new(&broker);
-    let (_, connected) = tokio::join!(
-        async {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            drop(producer);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            world.bookie.answer();
-        },
-        async {
-            tokio::time::sleep(Duration::from_millis(75)).await;
-            connect(&mut other).await.unwrap()
-        }
-    );
+    let (connected, ()) = tokio::join!(connect(&mut other), async {
+        // Asked behind it, so it has come to the topic.
+        broker.topic_stats(&topic(TOPIC)).await.unwrap();
+        world.bookie.answer();
+    });
+    let connected = connected.unwrap();
     assert_eq!(connected.1, 2);
     give(&connected.0, 1..4);
     assert_eq!(receipts(&mut other, 3).await, "1= 2= 3");

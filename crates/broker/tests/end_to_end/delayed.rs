@@ -45,7 +45,7 @@ async fn shared_consumers_get_messages_at_their_time_and_in_its_order() {
         let world = World::new();
         let broker = world.start_with(config(STRICT)).await;
         let mut client = Client::new(&broker);
-        let due_ms = now_ms() + 600;
+        let due_ms = now_ms() + 2500;
         publish(&mut client, &[("late", due_ms + 300), ("early", due_ms), ("now", 0), ("past", 5)]).await;
         let consumer = client.subscribe(TOPIC, "s", sub_type).await.unwrap();
         consumer.flow(100);
@@ -89,7 +89,7 @@ async fn who_comes_later_waits_for_the_same_messages() {
     let world = World::new();
     let broker = world.start_with(config(STRICT)).await;
     let mut client = Client::new(&broker);
-    let due_ms = now_ms() + 500;
+    let due_ms = now_ms() + 2500;
     publish(&mut client, &[("later", due_ms), ("now", 0)]).await;
     let first = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
     first.flow(100);

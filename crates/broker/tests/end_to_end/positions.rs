@@ -124,11 +124,14 @@ async fn two_seeks_at_once_are_one_too_many() {
     let sent = send(&mut client, &producer, "a b").await;
     let consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
     let name = topic(TOPIC);
-    let (seeking, resetting) = tokio::join!(
-        consumer.seek(to(sent[1])),
-        broker.reset_cursor(&name, "s", ResetTo { position: sent[0], batch_index: -1, excluded: false }),
-    );
-    // The consumer's came first: a cursor's first change takes a while, and the other one does not wait for it.
+    // The consumer's comes first and lasts until the bookie answers. The other one does not wait for it.
+    *world.bookie.unanswered.lock() = Some(Vec::new());
+    let (seeking, resetting) = tokio::join!(consumer.seek(to(sent[1])), async {
+        let first = ResetTo { position: sent[0], batch_index: -1, excluded: false };
+        let resetting = broker.reset_cursor(&name, "s", first).await;
+        world.bookie.answer();
+        resetting
+    });
     seeking.unwrap();
     let refused = resetting.unwrap_err();
     assert_eq!(

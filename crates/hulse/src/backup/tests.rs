@@ -72,6 +72,7 @@ fn a_copy_of_any_moment_opens_with_everything_that_was_acknowledged_before() {
     let root = folder.path().join("data");
     let storage = block_on(open(&root)).unwrap();
     let (known, stops) = ([Known::default(), Known::default()], AtomicBool::new(false));
+    let is_enough = || known.iter().all(|known| known.lock().unwrap().len() > 20);
     std::thread::scope(|scope| {
         for known in &known {
             let (storage, stops) = (&storage, &stops);
@@ -79,7 +80,11 @@ fn a_copy_of_any_moment_opens_with_everything_that_was_acknowledged_before() {
         }
         let _stop = Stop(&stops);
         let source = running(&root, &storage);
-        for round in 0..8 {
+        for round in 0..200 {
+            // How far the threads come during a copy is up to the machine.
+            if round >= 8 && is_enough() {
+                break;
+            }
             let before: Vec<BTreeMap<LedgerId, bool>> =
                 known.iter().map(|known| known.lock().unwrap().clone()).collect();
             let target = folder.path().join(format!("copy{round}"));
@@ -99,7 +104,7 @@ fn a_copy_of_any_moment_opens_with_everything_that_was_acknowledged_before() {
             fs::remove_dir_all(target).unwrap();
         }
     });
-    assert!(known.iter().all(|known| known.lock().unwrap().len() > 20), "too little happened");
+    assert!(is_enough(), "too little happened");
     block_on(storage.close());
 }
 

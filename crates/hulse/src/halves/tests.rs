@@ -254,6 +254,8 @@ struct Promises {
 impl Promises {
     /// What became of a folder in which something is damaged. Panics if anything is wrong, or missing without a word.
     fn check(&self, disk: &SimDisk) -> &'static str {
+        // While there is only one subscriber, a thread without any that comes to a line first switches it off for all.
+        let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
         let lines = Lines::default();
         let writer = lines.clone();
         let log = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();

@@ -173,7 +173,8 @@ fn calls_end_in_time_while_a_server_cannot_be_reached() {
             ..options()
         };
         let store = connect(&server.address(), &patient).await.unwrap();
-        store.put("/a", value("x"), Expected::Any).await.unwrap();
+        // A server that has just started may take longer than a call may.
+        until(async || store.put("/a", value("x"), Expected::Any).await.is_ok()).await;
         server.kill();
         let reads =
             [store.get("/a").await.map(drop), store.exists("/a").await.map(drop), store.children("/").await.map(drop)];

@@ -24,7 +24,8 @@ const WITHIN: Duration = Duration::from_secs(40);
 
 fn options() -> ConnectOptions {
     ConnectOptions {
-        session_timeout: Duration::from_secs(2),
+        // ZooKeeper's client takes a connection for lost that is silent for two fifths of it, as during a slow sync.
+        session_timeout: Duration::from_secs(6),
         operation_timeout: Duration::from_secs(20),
         connect_deadline: Duration::from_secs(30),
         ..ConnectOptions::default()

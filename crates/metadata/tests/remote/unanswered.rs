@@ -196,7 +196,11 @@ fn a_late_deletion_spares_what_came_after_the_node() {
     let Some(server) = Server::start(Kind::Etcd) else { return };
     run(within(async {
         let proxy = Proxy::to(server.port()).await;
-        let impatient = ConnectOptions { operation_timeout: Duration::from_secs(1), ..options() };
+        let impatient = ConnectOptions {
+            operation_timeout: Duration::from_secs(3),
+            session_timeout: Duration::from_secs(20),
+            ..options()
+        };
         let store = connect(&server.address_through(proxy.port), &impatient).await.unwrap();
         let others = connect(&server.address(), &options()).await.unwrap();
         store.create("/locks/a", value("ours"), CreateMode::Ephemeral).await.unwrap();

@@ -64,8 +64,7 @@ fn who_waits_is_told_twice() {
 
 #[test]
 fn a_name_is_free_when_the_connection_that_has_it_is_dead() {
-    let config =
-        BrokerConfig { connection_liveness_check_timeout: Duration::from_millis(200), ..BrokerConfig::default() };
+    let config = BrokerConfig { connection_liveness_check_timeout: Duration::from_secs(2), ..BrokerConfig::default() };
     on_stage(config, NativeConfig::default(), async |stage| {
         let (mut old, mut new) = (Client::hello(stage.address).await, Client::hello(stage.address).await);
         old.say(named(1, "a", ProducerAccessMode::Shared)).await;
@@ -89,8 +88,7 @@ fn a_name_is_free_when_the_connection_that_has_it_is_dead() {
 #[test]
 fn a_subscription_is_free_when_the_connection_that_has_it_is_dead() {
     use proto::command_subscribe::SubType;
-    let config =
-        BrokerConfig { connection_liveness_check_timeout: Duration::from_millis(200), ..BrokerConfig::default() };
+    let config = BrokerConfig { connection_liveness_check_timeout: Duration::from_secs(2), ..BrokerConfig::default() };
     let of_type = |sub_type, consumer_id| {
         let Command::Subscribe(mut request) = subscribe(consumer_id, "t") else { panic!("not SUBSCRIBE") };
         request.sub_type = sub_type as i32;

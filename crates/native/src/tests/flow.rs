@@ -147,8 +147,12 @@ fn the_publish_buffer_stops_all_who_publish_until_there_is_room() {
             clients.push(client);
         }
         stage.bookie.hold(true);
-        for client in &mut clients {
+        for (index, client) in clients.iter_mut().enumerate() {
             client.publish(1, 0, &vec![7; 140_000]).await;
+            // Else the beginnings of the others may take the room of the second.
+            if index < 2 {
+                until("it is read whole", async || stage.bookie.held() == index + 1).await;
+            }
         }
         until("the buffer is full", async || stage.bookie.held() == 2).await;
         until("the others are paused", async || stage.door.stats().paused == 7 || stage.door.stats().paused == 8).await;
@@ -378,7 +382,7 @@ fn two_requests_for_one_id() {
 }
 
 fn impatient() -> BrokerConfig {
-    BrokerConfig { keep_alive_interval: Duration::from_millis(200), ..BrokerConfig::default() }
+    BrokerConfig { keep_alive_interval: Duration::from_millis(1500), ..BrokerConfig::default() }
 }
 
 #[test]
@@ -409,7 +413,7 @@ fn a_peer_we_do_not_read_is_not_called_silent() {
         stage.bookie.hold(true);
         client.publish(1, 0, b"x").await;
         until("it is paused", async || stage.door.stats().paused == 1).await;
-        sleep(Duration::from_millis(900)).await;
+        sleep(impatient().keep_alive_interval * 9 / 2).await;
         stage.bookie.release(1);
         let mut got = Vec::new();
         while got.last() != Some(&Type::SendReceipt) {
@@ -447,8 +451,7 @@ fn who_looks_for_a_coordinator_of_transactions_is_refused_at_once() {
 #[test]
 fn what_is_stored_when_the_broker_stops_has_its_receipt() {
     on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let Stage { door, address, broker, bookie } = stage;
-        let mut client = Client::hello(address).await;
+        let mut client = Client::hello(stage.address).await;
         client.open_producer(1, "t").await;
         client.open_consumer(2, "t").await;
         // More than the socket takes lies before the receipts, to a consumer that reads nothing yet.
@@ -457,6 +460,9 @@ fn what_is_stored_when_the_broker_stops_has_its_receipt() {
         for sequence_id in 0..10 {
             client.publish(1, sequence_id, &large).await;
         }
+        // Else some of them would be held, and counted for small ones that have not come yet.
+        until("the large ones are stored", async || stage.entries("t").await == 10).await;
+        let Stage { door, broker, bookie, .. } = stage;
         bookie.hold(true);
         for sequence_id in 10..20 {
             client.publish(1, sequence_id, b"x").await;

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use metadata::Address;
@@ -199,6 +200,14 @@ fn installed(kind: Kind) -> bool {
     }
 }
 
+/// Never the same twice, and below those that the system gives to sockets: it stays free while a server starts, or is down.
 pub(crate) fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let place = std::process::id() % 220 * 100 + TRIED.fetch_add(1, Ordering::Relaxed);
+        let port = 10_000 + (place % 22_000) as u16;
+        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+            return port;
+        }
+    }
 }
