@@ -106,10 +106,6 @@ impl Followed {
             }
         }
     }
-
-    fn is_read_to(&self, position: Position) -> bool {
-        matches!(*self.progress.borrow(), Progress::ReadTo(read_to) if read_to >= position)
-    }
 }
 
 fn change_events(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
@@ -220,6 +216,8 @@ impl Broker {
                     BrokerError::new(BrokerErrorKind::InvalidArgument, ledger::Chain(&error).to_string())
                 })?;
             self.write_event(&topic.namespace(), event, &followed).await?;
+            // The first event of a namespace is read in one go with all others, of which open topics hear a moment later.
+            self.tell_topic(&topic.partitioned_topic(), &followed);
         }
         Ok(())
     }
@@ -283,7 +281,7 @@ impl Broker {
         let topic = change_events(name)?;
         let position = self.publish_event(&topic, policies::events::SCHEMA_TEXT, event).await?;
         let mut progress = followed.progress.subscribe();
-        let read = progress.wait_for(|_| followed.is_read_to(position));
+        let read = progress.wait_for(|now| matches!(now, Progress::ReadTo(read_to) if *read_to >= position));
         match tokio::time::timeout(READ_BACK, read).await {
             Ok(_) => Ok(()),
             Err(_) => {
