@@ -287,6 +287,11 @@ impl LedgerWriter {
         self.cause.as_ref().filter(|_| matches!(self.state, State::Sealing | State::Fenced))
     }
 
+    /// Gives back room that is kept for adds to come.
+    pub fn shrink(&mut self) {
+        self.pending.shrink_to_fit();
+    }
+
     /// Whether entries are written to fewer bookies than they should be: [`WriterEvent::Retry`] is due now and then.
     pub fn has_vacancies(&self) -> bool {
         self.members.has_vacancies()

@@ -112,6 +112,11 @@ impl Appender {
         self.perform(out, confirmed)
     }
 
+    pub(crate) fn shrink(&mut self) {
+        self.writer.shrink();
+        self.scratch.shrink_to_fit();
+    }
+
     /// Looks for successors again, now and then, while there are too few bookies.
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
         if self.writer.has_vacancies() && self.retry_at <= now.monotonic_ms {

@@ -20,7 +20,7 @@ pub(crate) struct Part {
     pub bytes: u64,
     /// Unix milliseconds; `None` while it is open.
     pub closed_ms: Option<u64>,
-    pub offload_context: Option<OffloadContext>,
+    pub offload_context: Option<Box<OffloadContext>>,
 }
 
 impl Line {
@@ -172,7 +172,7 @@ impl Part {
             entries: self.closed_ms.map(|_| self.entries as i64),
             size: self.closed_ms.map(|_| self.bytes as i64),
             timestamp: Some(self.closed_ms.unwrap_or(0) as i64),
-            offload_context: self.offload_context.clone(),
+            offload_context: self.offload_context.as_deref().cloned(),
         }
     }
 }

@@ -73,7 +73,8 @@ pub struct ManagedLedger {
     confirmed_index: u64,
     scratch: Vec<(EntryId, Bytes)>,
 
-    cursors: BTreeMap<CursorId, Slot>,
+    /// Boxed: the map takes room for eleven at a time.
+    cursors: BTreeMap<CursorId, Box<Slot>>,
     last_cursor: u64,
 
     cache: EntryCache,
@@ -414,6 +415,16 @@ impl ManagedLedger {
     #[must_use]
     pub fn has_cached(&self) -> bool {
         self.cache.bytes() > 0
+    }
+
+    /// Gives back room that is kept for adds and reads to come.
+    pub fn shrink(&mut self) {
+        self.adding.shrink_to_fit();
+        self.scratch.shrink_to_fit();
+        self.reads.shrink_to_fit();
+        if let Writing::Open { appender, .. } = &mut self.writing {
+            appender.shrink();
+        }
     }
 
     /// Time passed: rollover by age, trimming, lazy cursor writes, retries, cache expiry. Once a second is enough.

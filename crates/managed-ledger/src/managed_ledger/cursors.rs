@@ -31,8 +31,8 @@ pub(super) enum Phase {
 }
 
 impl Slot {
-    pub(super) fn new(cursor: Cursor, phase: Phase) -> Slot {
-        Slot { cursor, phase, failed_puts: Repeated::default() }
+    pub(super) fn new(cursor: Cursor, phase: Phase) -> Box<Slot> {
+        Box::new(Slot { cursor, phase, failed_puts: Repeated::default() })
     }
 }
 

@@ -157,7 +157,7 @@ impl ManagedLedger {
                     entries: ledger_info.entries.unwrap_or(0) as u64,
                     bytes: ledger_info.size.unwrap_or(0) as u64,
                     closed_ms: ledger_info.timestamp.map(|ms| ms as u64),
-                    offload_context: ledger_info.offload_context,
+                    offload_context: ledger_info.offload_context.map(Box::new),
                 }
             } else {
                 // Open, as far as the node knows: the end is where recovery finds it.
@@ -168,7 +168,7 @@ impl ManagedLedger {
                     entries: (found.last.0 + 1) as u64,
                     bytes: found.length,
                     closed_ms: Some(options.now.unix_ms),
-                    offload_context: ledger_info.offload_context,
+                    offload_context: ledger_info.offload_context.map(Box::new),
                 }
             };
             if part.entries > 0 {

@@ -128,7 +128,8 @@ impl ManagedLedger {
     /// be more than it can hand on at once, so only its next question tells how far it is.)
     fn moved(&mut self, reader: u64, position: Position) {
         let was = self.readers.insert(reader, position);
-        if was == Some(position) {
+        // With many readers the first look mostly finds one that is still where this one was.
+        if was.is_some_and(|was| was == position || self.readers.values().any(|other| *other == was)) {
             return;
         }
         if let Some(&slowest) = self.readers.values().min() {
