@@ -61,6 +61,11 @@ impl Reopening {
         self.at
     }
 
+    /// It was closed in order to be opened again: however short it was up, that is tried at once.
+    pub(crate) fn hurry(&mut self) {
+        self.up_since = None;
+    }
+
     pub(crate) fn opened(&mut self, now: Instant) {
         self.up_since = Some(now);
     }

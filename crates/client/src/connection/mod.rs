@@ -50,6 +50,8 @@ pub(crate) enum ToProducer {
     Refused(CommandSendError),
     /// The broker closed it, or the connection was lost: to be opened again.
     Gone,
+    /// The same, and its topic has an owner again.
+    Moved,
 }
 
 /// What a connection tells a consumer.
@@ -339,7 +341,9 @@ impl Inner {
             (Command::CloseProducer(close), _) => {
                 let producer = self.routes.lock().producers.remove(&close.producer_id);
                 if let Some(producer) = producer {
-                    producer.on_event(ToProducer::Gone);
+                    let has_owner =
+                        close.assigned_broker_service_url.or(close.assigned_broker_service_url_tls).is_some();
+                    producer.on_event(if has_owner { ToProducer::Moved } else { ToProducer::Gone });
                 }
             }
             (Command::CloseConsumer(close), _) => {

@@ -46,6 +46,8 @@ struct State {
     wake_at: Option<Instant>,
     /// The newest epoch whose connection went.
     gone: Option<u64>,
+    /// Its topic is served again already.
+    has_moved: bool,
     /// Handed to the connection since the sender last let others run.
     unwritten_bytes: usize,
 }
@@ -75,7 +77,8 @@ impl Route<ToProducer> for Attachment {
                 let (code, sequence_id) = (error.error(), error.sequence_id);
                 state.core.refused(epoch, sequence_id, code, error.message, &mut state.effects);
             }
-            ToProducer::Gone => {
+            ToProducer::Gone | ToProducer::Moved => {
+                state.has_moved = matches!(event, ToProducer::Moved);
                 state.gone = Some(epoch);
                 state.core.disconnected(epoch, &mut state.effects);
             }
@@ -105,6 +108,7 @@ impl Part {
                 effects: Vec::new(),
                 wake_at: None,
                 gone: None,
+                has_moved: false,
                 unwritten_bytes: 0,
             }),
             progress: Notify::new(),
@@ -283,7 +287,10 @@ impl Part {
         loop {
             let now_is = now().instant;
             let (closed, up, wake_at) = {
-                let state = self.state.lock();
+                let mut state = self.state.lock();
+                if std::mem::take(&mut state.has_moved) {
+                    reopening.hurry();
+                }
                 (state.core.is_closed(), state.core.is_connected(), state.wake_at)
             };
             if closed {
