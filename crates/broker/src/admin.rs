@@ -291,7 +291,7 @@ impl Broker {
                     let url = asked_at(&**neighbours, &other.http_url, other.http_url_tls.as_deref())?;
                     neighbours.unload_bundle(url, namespace, &bundle.range()).await?;
                 }
-                _ => ownership.unload(&bundle).await,
+                _ => self.give_back(&bundle).await,
             }
         }
         Ok(())
@@ -301,7 +301,7 @@ impl Broker {
     /// that another broker has.
     pub async fn unload_bundle(&self, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError> {
         let bundle = self.own_bundle(namespace, range).await?;
-        self.inner().ownership.unload(&bundle).await;
+        self.give_back(&bundle).await;
         Ok(())
     }
 

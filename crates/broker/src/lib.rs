@@ -11,6 +11,7 @@ mod admin;
 mod backlog_quotas;
 mod changing_settings;
 mod compaction;
+mod moves;
 mod namespace_deletion;
 mod neighbours;
 mod partitioned;

@@ -6,7 +6,7 @@ use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 use topics::stats::{PartitionedInternalStats, PartitionedTopicStats, StatsDetail, TopicStats};
-use topics::{Command, SubscriptionStart, TopicRequest};
+use topics::{Command, Moving, SubscriptionStart, TopicRequest};
 
 use crate::neighbours::Errand;
 use crate::serving::{Broker, Creation};
@@ -168,6 +168,7 @@ impl Broker {
             return Err(other);
         }
         let (reply, answer) = oneshot::channel();
+        let _move = self.begin_move(Moving::Topic(part.clone()));
         self.shard_of(part).post(Command::Unload { topic: part.clone(), reply });
         answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
     }

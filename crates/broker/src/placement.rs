@@ -12,6 +12,7 @@ use policies::{FailureDomain, IsolationPolicies, IsolationPolicy, LocalPolicies}
 use pulsar_proto::{NamespaceName, TopicName};
 use tenancy::{NamespaceEphemeralData, Owner};
 use tokio::time::timeout;
+use topics::Moving;
 
 use self::rules::{Patterns, Rivals, Rule};
 use crate::neighbours::asked_at;
@@ -164,6 +165,7 @@ impl Broker {
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
         let topic = self.all_topics(namespace).await?.into_iter().find(|topic| bundle.covers(topic));
+        let _move = self.begin_move(Moving::Bundle(bundle.clone()));
         self.inner().ownership.unload(&bundle).await;
         match topic {
             Some(topic) if to == self.config().broker_id => drop(self.owner_by(&topic, Choice::Made).await?),

@@ -7,6 +7,7 @@ use std::num::NonZero;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, Listener, Namespace, SharedLimits, TopicType, is_coordinator,
@@ -24,6 +25,7 @@ use pulsar_proto::{NamespaceName, TopicName};
 use rates::{Attempts, Rate};
 use schemas::SchemaRegistry;
 use tenancy::{Changed, ClusterUrls, NamespaceEphemeralData, Owner, OwnershipShell, Tenancy, TenancyLimits};
+use tokio::runtime::RuntimeMetrics;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use topics::stats::QuotaChecks;
 use topics::{
@@ -119,6 +121,7 @@ pub(crate) struct Inner {
     shards: Arc<[Arc<Mailbox>]>,
     /// Resolves when the shard's thread has ended.
     ended: Mutex<Vec<oneshot::Receiver<()>>>,
+    threads: Vec<RuntimeMetrics>,
     lookups: Semaphore,
     next_outbox: AtomicU64,
     stopping: AtomicBool,
@@ -164,7 +167,7 @@ impl Broker {
         let ownership = Arc::new(OwnershipShell::new(store, &us, shards.clone()));
         let limits = SharedLimits::new(config.rates.publish, config.rates.dispatch, count);
         let (retired, mut retiring) = mpsc::channel(MAX_RETIRED);
-        let mut ended = Vec::new();
+        let (mut ended, mut threads) = (Vec::new(), Vec::new());
         for (index, mailbox) in shards.iter().enumerate() {
             let env = Env {
                 config: config.clone(),
@@ -176,7 +179,9 @@ impl Broker {
                 retired: retired.clone(),
                 publishes: PublishLatencies::default(),
             };
-            ended.push(start_shard(index, count, env, storage.clone())?);
+            let thread = start_shard(index, count, env, storage.clone())?;
+            ended.push(thread.ended);
+            threads.push(thread.metrics);
         }
         let (news, mut newly_followed) = mpsc::unbounded_channel();
         let inner = Inner {
@@ -200,6 +205,7 @@ impl Broker {
             refusals: Mutex::new(Attempts::new(Rate::per_second(10))),
             shards,
             ended: Mutex::new(ended),
+            threads,
             next_outbox: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
         };
@@ -349,6 +355,16 @@ impl Broker {
     /// Threads that own topics; connections live on them too.
     pub fn shards(&self) -> usize {
         self.inner.shards.len()
+    }
+
+    /// For how long the thread of a shard has had something to do.
+    pub fn busy_time(&self, shard: usize) -> Duration {
+        self.inner.threads[shard].worker_total_busy_duration(0)
+    }
+
+    /// The shard that a producer's or consumer's handle leads to.
+    pub fn shard_with(&self, mailbox: &Mailbox) -> Option<usize> {
+        self.inner.shards.iter().position(|shard| std::ptr::eq(&**shard, mailbox))
     }
 
     /// Starts a task on the thread of shard `shard` (a `current_thread` runtime with I/O and time). `make` runs there, so
@@ -696,8 +712,11 @@ impl Broker {
     }
 
     pub(crate) fn shard_of(&self, topic: &TopicName) -> &Mailbox {
-        let shards = &self.inner.shards;
-        &shards[topic.bundle_hash() as usize % shards.len()]
+        &self.inner.shards[self.shard_index(topic)]
+    }
+
+    pub(crate) fn shard_index(&self, topic: &TopicName) -> usize {
+        topic.bundle_hash() as usize % self.shards()
     }
 
     pub(crate) fn all_shards(&self) -> &[Arc<Mailbox>] {

@@ -6,6 +6,7 @@ use policies::{LocalPolicies, Policies};
 use pulsar_proto::{NamespaceName, TopicName};
 use tenancy::Owner;
 use tokio::sync::oneshot;
+use topics::Moving;
 
 use crate::serving::Broker;
 
@@ -51,6 +52,7 @@ impl Broker {
             let ownership = &broker.inner().ownership;
             // What was not ours is placed as any bundle that nobody has.
             let was_ours = matches!(ownership.ours(&bundle), Ok(Some(_)));
+            let _move = (!unload).then(|| broker.begin_move(Moving::Bundle(bundle.clone())));
             let split = broker.commit_split(&namespace, &bundle, &parts).await;
             ownership.unload(&bundle).await;
             if unload || !was_ours || split.is_err() {

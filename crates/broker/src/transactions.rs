@@ -136,7 +136,7 @@ impl Broker {
         coordinators.running.lock().insert(id, running);
         coordinators.begun.notify_one();
         // Ends with its log, which is closed with the broker's topics.
-        self.spawn_on(0, move || coordinating.run(asked));
+        self.spawn_on(self.shard_index(&log), move || coordinating.run(asked));
         Ok(())
     }
 

@@ -60,6 +60,10 @@ impl BookieAccess for InProcess {
         self.bookie.add(op, sink);
     }
 
+    fn add_all(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        self.bookie.add_all(ops, sink);
+    }
+
     fn is_read_only(&self) -> bool {
         self.bookie.is_read_only()
     }

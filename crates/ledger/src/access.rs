@@ -17,6 +17,11 @@ pub trait BookieAccess: Send + Sync {
     /// to one ledger keep their order.
     fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>);
 
+    /// The same for several, which had better share a commit.
+    fn add_all(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        ops.for_each(|op| self.add(op, sink));
+    }
+
     /// Whether adds are refused at the moment, as on a full disk. A hint: an add may fail nevertheless, or get through.
     fn is_read_only(&self) -> bool {
         false

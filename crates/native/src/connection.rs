@@ -8,14 +8,13 @@ use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use access::Caller;
 use broker::door::{Chain, Comeback, Outbox, Outgoing, Peer, TxnId};
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use pulsar_proto::frame::{MessageHeader, SendReceipt, encode_command, encode_message_header, encode_send_receipt};
 use pulsar_proto::proto::{self, ServerError};
@@ -24,7 +23,7 @@ use rustc_hash::FxHashMap;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sleep, timeout};
-use tracing::{debug, warn};
+use tracing::{Instrument as _, debug, info_span, warn};
 
 use super::admission::{Refused, Seat};
 use super::arrival::Arrival;
@@ -33,8 +32,9 @@ use super::credentials::{Credentials, NotLetIn, Proved};
 use super::input::{Input, SMALL_FRAME};
 use super::listings::Asker;
 use super::liveness::Liveness;
+use super::lodging::Lodging;
 use super::output::{MAX_SLICES, Output};
-use super::resources::{Consumers, Done, Producers};
+use super::resources::{Consumers, Done, ProducerSlot, Producers};
 use super::resting::Resting;
 use super::rights::Guests;
 use super::session::{Breach, Probe, Reading, Session, Tick};
@@ -92,7 +92,7 @@ pub(super) struct Connection {
     pub(super) credentials: Credentials,
     /// Who has shown credentials, as soon as that is known.
     pub(super) proved: Option<Result<Proved, NotLetIn>>,
-    requests: FuturesUnordered<LocalBoxFuture<'static, Done>>,
+    requests: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Taken from the outbox and not encoded yet, and answers that must not overtake what is there.
     taken: VecDeque<Said>,
     /// Reused for taking.
@@ -116,6 +116,7 @@ pub(super) struct Connection {
     /// Its place among the connections: before the socket, so that whoever sees this one closed finds its place free.
     pub(super) seat: Option<Seat>,
     pub(super) stream: Stream,
+    pub(super) lodging: Lodging,
     opened: Instant,
     input: Input,
     decoder: FrameDecoder,
@@ -159,9 +160,6 @@ impl Connection {
         shard: usize,
     ) -> Self {
         let config = shared.broker.config();
-        let period = config.keep_alive_interval;
-        let mut keepalive = interval_at(Instant::now() + period, period);
-        keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let address: Arc<str> = format!("/{remote}").into();
         Self {
             session: Session::new(shared.config.guard()),
@@ -191,10 +189,11 @@ impl Connection {
             asked_for_transactions: false,
             last_transaction: None,
             stream,
+            lodging: Lodging::new(shard),
             opened: Instant::now(),
             input: Input::new(),
             decoder: FrameDecoder::new(config.max_message_bytes),
-            keepalive,
+            keepalive: keepalive(config.keep_alive_interval),
             throttle: Throttle::new(config.max_pending_publishes_per_connection),
             charged: 0,
             uncharged: 0,
@@ -209,14 +208,29 @@ impl Connection {
         }
     }
 
-    /// Serves the connection to its end.
-    pub(super) async fn run(mut self) {
-        let reason = self.serve().await;
-        self.leave(reason).await;
+    /// Serves the connection to its end, or until another thread does.
+    pub(super) async fn run(mut self: Box<Self>) {
+        let span = info_span!("connection", cnx = %self.address);
+        match self.serve().instrument(span.clone()).await {
+            Ok(shard) => self.move_to(shard),
+            Err(reason) => self.leave(reason).instrument(span).await,
+        }
+    }
+
+    fn move_to(mut self: Box<Self>, shard: usize) {
+        debug!(cnx = %self.address, shard, "connection changes threads");
+        self.shared.counters.moved();
+        self.shared.broker.clone().spawn_on(shard, move || async move {
+            if let Err(error) = self.stream.watch_from_here() {
+                debug!(cnx = %self.address, %error, "the thread before goes on watching the socket");
+            }
+            self.keepalive = keepalive(self.keepalive.period());
+            self.run().await;
+        });
     }
 
     /// Tells a peer that there is no place for it.
-    pub(super) async fn refuse(mut self, refused: Refused) {
+    pub(super) async fn refuse(mut self: Box<Self>, refused: Refused) {
         self.answer(replies::error(pulsar_proto::NO_REQUEST, ServerError::NotAllowedError, refused.to_string()));
         self.leave(CloseReason::Refused(refused)).await;
     }
@@ -251,31 +265,25 @@ impl Connection {
         }
     }
 
-    async fn serve(&mut self) -> CloseReason {
+    /// Returns with the shard on whose thread it is to go on.
+    async fn serve(&mut self) -> Result<usize, CloseReason> {
         loop {
             if self.shared.is_stopping() {
-                return CloseReason::Stopping;
+                return Err(CloseReason::Stopping);
+            }
+            if let Some(shard) = self.better_thread() {
+                return Ok(shard);
             }
             self.pass_on_rested();
-            let served = self
-                .let_in()
-                .and_then(|()| self.encode_taken())
-                .and_then(|()| self.serve_frames())
-                .and_then(|()| self.encode_taken());
-            if let Err(reason) = served {
-                return reason;
-            }
+            self.let_in()?;
+            self.encode_taken()?;
+            self.serve_frames()?;
+            self.encode_taken()?;
             match self.wait().await {
                 Waited::Progress => {}
-                Waited::Tick => match self.tick() {
-                    Ok(()) => {}
-                    Err(reason) => return reason,
-                },
-                Waited::CredentialsEnd => match self.ask_for_credentials() {
-                    Ok(()) => {}
-                    Err(reason) => return reason,
-                },
-                Waited::Closed(reason) => return reason,
+                Waited::Tick => self.tick()?,
+                Waited::CredentialsEnd => self.ask_for_credentials()?,
+                Waited::Closed(reason) => return Err(reason),
             }
         }
     }
@@ -303,7 +311,7 @@ impl Connection {
     }
 
     /// Works on `request` beside everything else; its result is served by [`Self::on_done`].
-    pub(super) fn start(&mut self, request: impl Future<Output = Done> + 'static) {
+    pub(super) fn start(&mut self, request: impl Future<Output = Done> + Send + 'static) {
         self.requests.push(Box::pin(request));
     }
 
@@ -549,6 +557,7 @@ impl Connection {
         }
         self.producers.forget_old_closings();
         self.input.tick();
+        self.lodging.tick();
         self.output.release_memory();
         self.taken.shrink_to(KEPT_BATCH);
         Ok(())
@@ -630,14 +639,23 @@ impl Connection {
                 self.answer(replies::ack_response(consumer_id, request_id, error));
             }
             Outgoing::Limits { producer_id, limits } => self.set_limits(producer_id, limits),
-            Outgoing::CloseProducer { producer_id } => {
+            Outgoing::CloseProducer { producer_id, moved } => {
+                let is_open = matches!(self.producers.slots.get(&producer_id), Some(ProducerSlot::Open(_)));
                 self.forget_held(producer_id);
                 let (count, bytes) = self.producers.closed_by_broker(producer_id);
                 self.settle(count, bytes);
                 if version < CLOSES_PARTS {
                     return Err(CloseReason::TooOldToClosePart(version));
                 }
-                self.answer(replies::close_producer(producer_id));
+                match moved.filter(|_| is_open) {
+                    Some(moved) => {
+                        let broker = self.shared.broker.clone();
+                        self.start(
+                            async move { Done::ProducerMoved { producer_id, to: broker.owner_after(*moved).await } },
+                        );
+                    }
+                    None => self.answer(replies::close_producer(producer_id, None)),
+                }
                 self.finish_closing(producer_id);
             }
             Outgoing::CloseConsumer { consumer_id, comeback } => {
@@ -792,6 +810,12 @@ impl Connection {
     }
 }
 
+fn keepalive(period: Duration) -> Interval {
+    let mut keepalive = interval_at(Instant::now() + period, period);
+    keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    keepalive
+}
+
 impl Drop for Connection {
     fn drop(&mut self) {
         // Producers and consumers close with their handles, after nobody listens any more.
@@ -803,5 +827,5 @@ impl Drop for Connection {
     }
 }
 
-/// Requests keep the consumer they are about alive; the connection's thread is the only one that does.
-pub(super) type SharedConsumer = Rc<broker::door::ConsumerHandle>;
+/// Requests keep the consumer they are about alive.
+pub(super) type SharedConsumer = Arc<broker::door::ConsumerHandle>;

@@ -13,6 +13,7 @@ pub struct NativeCounters {
     bytes_out: AtomicU64,
     paused: AtomicU64,
     checksum_errors: AtomicU64,
+    moved: AtomicU64,
 }
 
 /// One reading of [`NativeCounters`].
@@ -34,6 +35,8 @@ pub struct NativeStats {
     pub paused: u64,
     /// Messages refused because their checksum was wrong.
     pub checksum_errors: u64,
+    /// How often a connection has changed threads.
+    pub moved: u64,
 }
 
 impl NativeCounters {
@@ -51,6 +54,7 @@ impl NativeCounters {
             bytes_out: self.bytes_out.load(Relaxed),
             paused: self.paused.load(Relaxed),
             checksum_errors: self.checksum_errors.load(Relaxed),
+            moved: self.moved.load(Relaxed),
         }
     }
 
@@ -84,6 +88,10 @@ impl NativeCounters {
 
     pub(super) fn resumed(&self) {
         self.paused.fetch_sub(1, Relaxed);
+    }
+
+    pub(super) fn moved(&self) {
+        self.moved.fetch_add(1, Relaxed);
     }
 
     pub(super) fn checksum_error(&self) {

@@ -1,7 +1,7 @@
 //! The door of the binary protocol: frames in, typed calls to the broker, frames out.
 //!
 //! Lives here: the listener, one task a connection, and the only place of the broker that knows commands and error codes.
-//! Must never know: how topics work, shards beyond [`Broker::spawn_on`], ledgers.
+//! Must never know: how topics work, shards beyond their threads, ledgers.
 //! Read first: [`NativeDoor`] (start and stop), `connection` (the loop of one connection), `serve` (what each command does).
 //! Tests: the decisions beside their modules (`session`, `throttle`, `budget`, `output`, `input`, `admission`), hostile input
 //! through a real socket in `tests`.
@@ -17,6 +17,7 @@ mod input;
 mod listener;
 mod listings;
 mod liveness;
+mod lodging;
 mod output;
 mod replies;
 mod resources;
@@ -41,6 +42,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, Semaphore};
 
 use self::listings::Listings;
+use self::lodging::Load;
 use self::session::Guard;
 
 pub use self::admission::ConnectionLimits;
@@ -90,6 +92,8 @@ struct Shared {
     /// `maxConcurrentLookupRequest`
     lookups: Arc<Semaphore>,
     listings: Listings,
+    /// By shard.
+    loads: Box<[Mutex<Load>]>,
     stopping: AtomicBool,
     live: Mutex<Live>,
     /// Told when the last connection has gone.
@@ -111,6 +115,7 @@ impl Shared {
             counters: NativeCounters::default(),
             lookups: Arc::new(Semaphore::new(settings.max_concurrent_lookups.min(Semaphore::MAX_PERMITS))),
             listings: Listings::default(),
+            loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
             stopping: AtomicBool::new(false),
             live: Mutex::default(),
             all_gone: Notify::new(),

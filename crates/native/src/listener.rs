@@ -14,7 +14,7 @@ use tls::ServerTls;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use tracing::{Instrument as _, debug, info, info_span, warn};
+use tracing::{debug, info, warn};
 
 use super::admission::Admission;
 use super::connection::Connection;
@@ -194,12 +194,11 @@ impl Arrivals {
                     }
                 }
             };
-            let connection = Connection::new(Arc::clone(&shared), stream, remote, seat, shard);
+            let connection = Box::new(Connection::new(Arc::clone(&shared), stream, remote, seat, shard));
             shared.on_connection_opened(&connection.outbox);
-            let span = info_span!("connection", cnx = %connection.address);
             match refused {
-                None => connection.run().instrument(span).await,
-                Some(refused) => connection.refuse(refused).instrument(span).await,
+                None => connection.run().await,
+                Some(refused) => connection.refuse(refused).await,
             }
         });
         Ok(())

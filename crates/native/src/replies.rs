@@ -369,8 +369,14 @@ pub(super) fn ack_response(consumer_id: u64, request_id: u64, error: Option<(Ser
 }
 
 /// The broker closes a producer by itself.
-pub(super) fn close_producer(producer_id: u64) -> Command {
-    Command::CloseProducer(proto::CommandCloseProducer { producer_id, request_id: NO_REQUEST, ..Default::default() })
+pub(super) fn close_producer(producer_id: u64, owner: Option<Lookup>) -> Command {
+    let (assigned, assigned_tls) = owner.map(|owner| (owner.service_url, owner.service_url_tls)).unzip();
+    Command::CloseProducer(proto::CommandCloseProducer {
+        producer_id,
+        request_id: NO_REQUEST,
+        assigned_broker_service_url: assigned.filter(|url| !url.is_empty()),
+        assigned_broker_service_url_tls: assigned_tls.flatten(),
+    })
 }
 
 /// The broker closes a consumer by itself. `assigned`: where the topic is, if that is certain, in clear text and with TLS.

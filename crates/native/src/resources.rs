@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use broker::door::{
-    BrokerError, ConsumerHandle, ProducerCreated, ProducerHandle, Publish, TopicListChange, TopicWatcher,
+    BrokerError, ConsumerHandle, Lookup, ProducerCreated, ProducerHandle, Publish, TopicListChange, TopicWatcher,
 };
 use pulsar_proto::Command;
 use pulsar_proto::proto::ServerError;
@@ -72,7 +72,7 @@ pub(super) enum ConsumerSlot {
 pub(super) struct Producers {
     pub(super) slots: FxHashMap<u64, ProducerSlot>,
     /// Closed by the broker in this keepalive interval or the one before: SENDs may still be on their way.
-    closed_recently: [Vec<u64>; 2],
+    closed_recently: [BTreeSet<u64>; 2],
     attempts: u64,
     /// Publishes to non-persistent topics that are not answered yet.
     pub(super) non_persistent: usize,
@@ -119,6 +119,11 @@ pub(super) enum Done {
     ProducerClosed {
         producer_id: u64,
         answer: Command,
+    },
+    /// Its topic has closed it, which its client does not know yet, and is served there now.
+    ProducerMoved {
+        producer_id: u64,
+        to: Option<Lookup>,
     },
     /// Somebody may have lost a right.
     RightsChanged,
@@ -197,7 +202,7 @@ impl Producers {
     }
 
     pub(super) fn was_closed_recently(&self, producer_id: u64) -> bool {
-        self.closed_recently.iter().flatten().any(|id| *id == producer_id)
+        self.closed_recently.iter().any(|closed| closed.contains(&producer_id))
     }
 
     /// Whether there are any, or were until the broker closed them.
@@ -208,18 +213,18 @@ impl Producers {
     /// To be called once per keepalive interval.
     pub(super) fn forget_old_closings(&mut self) {
         self.closed_recently.swap(0, 1);
-        self.closed_recently[0] = Vec::new();
+        self.closed_recently[0].clear();
     }
 
     /// It may not be here any more; what it has sent is still answered. What comes before the client has heard of it does not count.
     pub(super) fn put_out(&mut self, producer_id: u64, in_flight: InFlight) {
-        self.closed_recently[0].push(producer_id);
+        self.closed_recently[0].insert(producer_id);
         self.slots.insert(producer_id, ProducerSlot::Closing(Closing { in_flight, closed: None }));
     }
 
     /// The broker has closed a producer; returns count and bytes of publishes that will not be answered.
     pub(super) fn closed_by_broker(&mut self, producer_id: u64) -> (usize, usize) {
-        self.closed_recently[0].push(producer_id);
+        self.closed_recently[0].insert(producer_id);
         let in_flight = match self.slots.remove(&producer_id) {
             Some(ProducerSlot::Open(open)) => open.in_flight,
             Some(ProducerSlot::Closing(closing)) => {
@@ -335,6 +340,9 @@ impl Connection {
                     self.answer(replies::producer_queued(request_id, name));
                 }
             }
+            // The client has given its id to another meanwhile.
+            Done::ProducerMoved { producer_id, .. } if self.producers.slots.contains_key(&producer_id) => {}
+            Done::ProducerMoved { producer_id, to } => self.answer(replies::close_producer(producer_id, to)),
             Done::RightsChanged => self.on_rights_changed(),
             Done::PutOut(unwanted) => self.put_out(unwanted),
             Done::ProducerClosed { producer_id, answer } => {

@@ -3,7 +3,7 @@
 //! Rights are asked for once, when something lasting begins. While authorisation is on, a connection remembers what it has asked
 //! them for, and asks again whenever they may have changed.
 
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use access::{Caller, Denied, NamespaceOperation, Right, TopicOperation};
@@ -174,7 +174,7 @@ pub(super) struct Guests {
     /// Those who have left are forgotten at this size.
     full_at: usize,
     /// Somebody's right could not be found out.
-    doubt: Rc<Notify>,
+    doubt: Arc<Notify>,
 }
 
 const FEW: usize = 64;
@@ -208,7 +208,7 @@ impl Connection {
         }
         self.guests.is_followed = true;
         let mut changes = self.shared.broker.changes_of_rights();
-        let doubt = Rc::clone(&self.guests.doubt);
+        let doubt = Arc::clone(&self.guests.doubt);
         self.start(async move {
             // Either is a reason to look; one that is not taken now stays for the next time.
             let changed = tokio::select! {
@@ -238,7 +238,7 @@ impl Connection {
             return;
         }
         let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
-        let doubt = Rc::clone(&self.guests.doubt);
+        let doubt = Arc::clone(&self.guests.doubt);
         self.start(async move {
             let mut unwanted = Vec::new();
             for (guest, request_id, place) in places {
@@ -288,7 +288,7 @@ impl Connection {
                 self.start(async move {
                     // What it has sent before is answered first.
                     open.handle.close().await;
-                    Done::ProducerClosed { producer_id: id, answer: replies::close_producer(id) }
+                    Done::ProducerClosed { producer_id: id, answer: replies::close_producer(id, None) }
                 });
                 false
             }
@@ -306,7 +306,7 @@ impl Connection {
             Some(ConsumerSlot::Open(consumer)) => {
                 self.start(async move {
                     // A request may still need it, and closes it by being done.
-                    if let Ok(handle) = Rc::try_unwrap(consumer) {
+                    if let Ok(handle) = Arc::try_unwrap(consumer) {
                         handle.close().await;
                     }
                     Done::ConsumerAnswer(replies::close_consumer(id, None))

@@ -1,6 +1,7 @@
 //! The bytes of a connection: a socket as it is, or TLS over it.
 
 use std::io::{self, IoSlice};
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -57,6 +58,16 @@ impl Stream {
     pub(super) fn has_hung_up(&self) -> bool {
         let ready = self.socket().ready(Interest::READABLE).now_or_never();
         ready.is_some_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed()))
+    }
+
+    /// From now on this thread's runtime hears what the socket has. After an error nothing has changed.
+    pub(super) fn watch_from_here(&mut self) -> io::Result<()> {
+        let socket = match self {
+            Stream::Clear(socket) => socket,
+            Stream::Tls(secured) => secured.stream.get_mut().0.get_mut(),
+        };
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
     }
 
     fn socket(&self) -> &TcpStream {

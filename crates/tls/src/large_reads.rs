@@ -27,6 +27,10 @@ impl<S> LargeReads<S> {
     pub fn get_ref(&self) -> &S {
         &self.socket
     }
+
+    pub fn get_mut(&mut self) -> &mut S {
+        &mut self.socket
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for LargeReads<S> {

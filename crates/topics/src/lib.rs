@@ -12,6 +12,7 @@ mod ack_log;
 mod backoff;
 mod chores;
 mod consuming;
+mod moves;
 mod outbound;
 mod producing;
 mod shard;
@@ -26,10 +27,11 @@ pub use self::consuming::{
 pub use self::mailbox::{
     Command, CompactionStatus, EntryChoice, Grant, Mailbox, PropertyChanges, Reply, SubscriptionRequest, TopicRequest,
 };
+pub use self::moves::{Move, MoveEnd, Moved, Moving};
 pub use self::outbound::{Comeback, OutboundBudget, Outbox, Outgoing, OutgoingMessage, unpinned};
 pub use self::producing::{
     AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,
     SHADOW_SOURCE,
 };
-pub use self::shard::{Ground, run_shard, start_shard};
+pub use self::shard::{Ground, ShardThread, run_shard, start_shard};
 pub use self::topic::{Env, ProducerNames, PublishLatencies, Retired};

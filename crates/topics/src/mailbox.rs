@@ -17,6 +17,7 @@ use crate::consuming::{
     Ack, ConsumerHandle, ConsumerSnapshot, Expiry, KeySharedPolicy, LastMessageId, NewConsumer, Redeliver, SeekTo,
     SubscriptionStart, SubscriptionType, TransactionalAck,
 };
+use crate::moves::{MoveEnd, Moving};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::{DroppedPublish, NewProducer, ProducerOutcome, Publish};
 use crate::stats::{
@@ -111,6 +112,11 @@ pub enum Command {
         bundle: Bundle,
         tenure: u64,
         reply: oneshot::Sender<()>,
+    },
+    /// To be posted before these are closed.
+    Moving {
+        topics: Moving,
+        end: MoveEnd,
     },
     /// A term of ownership began: topics opened before it are closed.
     NewTerm {

@@ -4,21 +4,25 @@
 //! Time and tasks are its [`Ground`]'s: tokio's in production ([`start_shard`]), a simulator's where whole clusters are played
 //! ([`run_shard`]).
 
+mod rounds;
+
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::hash::Hash;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bookkeeper_proto::{AddDone, AddSink, LedgerId};
+use bookkeeper_proto::{AddDone, AddOp, AddSink, LedgerId};
 use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, Bundle, InForce, Namespace, is_coordinator_log, since_start,
     topic_not_found,
 };
-use ledger::Chain;
 use ledger::placement::Groups;
+use ledger::{BookieAccess, Chain};
 use managed_ledger::{
     Context, Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, OpenError, OpenOptions, Retention,
     TaskResult, quorums_of_policy,
@@ -28,11 +32,13 @@ use pulsar_proto::{NamespaceName, TopicName, TxnId};
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
+use self::rounds::{Rounds, Visit};
 use crate::ack_log::{self, News};
 use crate::backoff::Backoff;
 use crate::chores::compacting::CompactingError;
 use crate::chores::{Chore, ChoreDone};
 use crate::mailbox::{Command, Grant, Reply, TopicRequest};
+use crate::moves::{MoveEnd, Moving};
 use crate::outbound::Outboxes;
 use crate::stats::ShardMetrics;
 use crate::topic::{Env, Passing, Topic, TopicLog, Turn, Window};
@@ -55,7 +61,7 @@ pub trait Ground: 'static {
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 }
 
-/// The thread's own runtime, and its [`LocalSet`](tokio::task::LocalSet).
+/// The thread's own runtime.
 struct Thread;
 
 impl Ground for Thread {
@@ -166,6 +172,32 @@ fn shrink<K: Eq + Hash, V>(map: &mut FxHashMap<K, V>) {
     }
 }
 
+/// Adds that follow each other and are for the same bookie.
+struct Adds {
+    sink: Arc<dyn AddSink>,
+    bookie: Option<Arc<dyn BookieAccess>>,
+    ops: Vec<AddOp>,
+}
+
+impl Adds {
+    /// In a long turn the disk begins with so many.
+    const MAX: usize = 256;
+
+    fn push(&mut self, bookie: Arc<dyn BookieAccess>, op: AddOp) {
+        if self.ops.len() == Self::MAX || !self.bookie.as_ref().is_some_and(|last| Arc::ptr_eq(last, &bookie)) {
+            self.send();
+            self.bookie = Some(bookie);
+        }
+        self.ops.push(op);
+    }
+
+    fn send(&mut self) {
+        if let Some(bookie) = self.bookie.take() {
+            bookie.add_all(self.ops.drain(..), &self.sink);
+        }
+    }
+}
+
 struct FailedOpening {
     error: BrokerError,
     backoff: Backoff,
@@ -178,9 +210,11 @@ struct Shard<G> {
     ground: G,
     env: Env,
     context: Context,
-    sink: Arc<dyn AddSink>,
     arrivals: Rc<Arrivals>,
-    topics: FxHashMap<u64, Topic>,
+    topics: FxHashMap<u64, Box<Topic>>,
+    rounds: Rounds,
+    /// Adds that go to one bookie together, so that they share a commit.
+    adds: Adds,
     names: FxHashMap<TopicName, Slot>,
     /// Topics that could not be opened, and are not tried again at once: whoever asks learns why.
     failed: FxHashMap<TopicName, FailedOpening>,
@@ -234,7 +268,8 @@ impl<G: Ground> Shard<G> {
             out: Outboxes::new(index, env.outbound.clone()),
             env,
             context,
-            sink,
+            adds: Adds { sink, bookie: None, ops: Vec::new() },
+            rounds: Rounds::default(),
             last_config: None,
             max_unused_topics,
             arrivals: Rc::default(),
@@ -267,15 +302,26 @@ impl<G: Ground> Shard<G> {
         let mut last_tick = self.ground.now().monotonic_ms;
         let mut last_turn = last_tick;
         // One timer for all turns: registering a new one in each of them wakes this thread's own poll every time.
-        let mut alarm = std::pin::pin!(self.ground.sleep(TICK));
+        let mut alarm = pin!(self.ground.sleep(TICK));
         loop {
-            // No order matters: each branch only wakes, and the turn below looks at everything. Both waits keep their
-            // wake-up when they are dropped.
-            tokio::select! {
-                biased;
-                () = mailbox.posted() => {}
-                () = arrivals.notify.notified() => {}
-                () = alarm.as_mut(), if !self.topics.is_empty() => self.ground.sleep_again(alarm.as_mut(), TICK),
+            let (mut posted, mut arrived) = (pin!(mailbox.posted()), pin!(arrivals.notify.notified()));
+            let mut has_waited = false;
+            // Each only wakes, and the turn below looks at everything. Both waits keep their wake-up when they are dropped.
+            poll_fn(|cx| {
+                if posted.as_mut().poll(cx).is_ready() || arrived.as_mut().poll(cx).is_ready() {
+                    return Poll::Ready(());
+                }
+                if !self.topics.is_empty() && alarm.as_mut().poll(cx).is_ready() {
+                    self.ground.sleep_again(alarm.as_mut(), TICK);
+                    return Poll::Ready(());
+                }
+                has_waited = true;
+                Poll::Pending
+            })
+            .await;
+            if !has_waited {
+                // Connections live on this thread, too: they get their turn even when the mailbox is never empty.
+                tokio::task::yield_now().await;
             }
             let now = self.ground.now();
             // With open topics there is a turn at least every second. Who stood still for longer than the session may have lasted has
@@ -286,9 +332,11 @@ impl<G: Ground> Shard<G> {
             }
             last_turn = now.monotonic_ms;
             mailbox.take(&mut batch);
+            let work = batch.len();
             for command in batch.drain(..) {
                 self.command(command, now);
             }
+            self.adds.send();
             // A burst is not kept for ever.
             if batch.capacity() > 4096 {
                 batch = Vec::new();
@@ -302,13 +350,16 @@ impl<G: Ground> Shard<G> {
                 self.ground.sleep_again(alarm.as_mut(), TICK);
                 self.tick(now);
             }
+            self.go_round(work, now);
             self.finish_turn(now);
             shrink(&mut self.topics);
             shrink(&mut self.names);
             shrink(&mut self.failed);
             match &mut self.service {
                 Service::Full => {}
-                Service::Leaving(waiting) if !waiting.is_empty() && self.topics.values().all(Topic::is_deserted) => {
+                Service::Leaving(waiting)
+                    if !waiting.is_empty() && self.topics.values().all(|topic| topic.is_deserted()) =>
+                {
                     for reply in waiting.drain(..) {
                         // Who asked may have given up.
                         let _ = reply.send(());
@@ -318,8 +369,6 @@ impl<G: Ground> Shard<G> {
                 Service::Ending if self.names.is_empty() => break,
                 Service::Ending => {}
             }
-            // Connections live on this thread, too: they get their turn even when the mailbox is never empty.
-            tokio::task::yield_now().await;
         }
         mailbox.close();
     }
@@ -372,25 +421,20 @@ impl<G: Ground> Shard<G> {
                     recent_publishes: self.env.publishes.recent(),
                 }));
             }
-            Command::CheckQuotas { reply } => {
-                let keys: Vec<u64> = self.topics.keys().copied().collect();
-                for key in keys {
-                    self.with(key, now, Topic::check_quotas);
-                }
-                // Who asked may have given up.
-                let _ = reply.send(());
-            }
+            Command::CheckQuotas { reply } => self.visit_all(Visit::CheckQuotas(reply)),
             Command::OldestTransactions(oldest) => {
-                let keys: Vec<u64> = self.topics.keys().copied().collect();
-                for key in keys {
-                    self.with(key, now, |topic, turn| topic.end_transactions_before(&oldest, turn));
-                }
+                self.visit_all(Visit::OldestTransactions(oldest.clone()));
                 self.oldest_transactions = Some(oldest);
             }
+            Command::Moving { topics, end } => self.announce_move(&topics, &end),
             Command::Policies { name, namespace, policies } => self.new_policies(&name, &namespace, &policies, now),
             Command::TopicPolicies { topic, policies } => {
                 let is_one = |(name, slot): (&TopicName, &Slot)| match slot {
-                    Slot::Open(key) if name.partitioned_topic() == topic => Some(*key),
+                    Slot::Open(key)
+                        if name.as_str().starts_with(topic.as_str()) && name.partitioned_topic() == topic =>
+                    {
+                        Some(*key)
+                    }
                     // One that is being opened asks when it is open.
                     Slot::Open(_) | Slot::Loading(_) | Slot::Deleting => None,
                 };
@@ -505,9 +549,26 @@ impl<G: Ground> Shard<G> {
         self.last_config.clone().unwrap_or_else(|| self.context.config.clone())
     }
 
+    fn announce_move(&mut self, topics: &Moving, end: &MoveEnd) {
+        match topics {
+            Moving::Topic(name) => {
+                if let Some(Slot::Open(key)) = self.names.get(name)
+                    && let Some(topic) = self.topics.get_mut(key)
+                {
+                    topic.moving = Some(end.clone());
+                }
+            }
+            Moving::Bundle(bundle) => {
+                for topic in self.topics.values_mut().filter(|topic| bundle.covers(&topic.name)) {
+                    topic.moving = Some(end.clone());
+                }
+            }
+        }
+    }
+
     fn close_bundle(&mut self, bundle: Bundle, tenure: u64, reply: oneshot::Sender<()>, now: Now) {
-        let is_inside = |topic: &&Topic| bundle.covers(&topic.name);
-        let keys: Vec<u64> = self.topics.values().filter(is_inside).map(|topic| topic.key).collect();
+        let keys: Vec<u64> =
+            self.topics.values().filter(|topic| bundle.covers(&topic.name)).map(|topic| topic.key).collect();
         self.unloaded.insert(bundle, tenure);
         let mut closing = Vec::new();
         for key in keys {
@@ -561,6 +622,18 @@ impl<G: Ground> Shard<G> {
 
     /// Lets a topic do something and performs what comes of it.
     fn with(&mut self, key: u64, now: Now, act: impl FnOnce(&mut Topic, &mut Turn<'_>)) {
+        let mut has_woken = false;
+        self.visit(key, now, |topic, turn| {
+            has_woken = topic.liveliness.stir();
+            act(topic, turn);
+        });
+        if has_woken {
+            self.rounds.woke(key);
+        }
+    }
+
+    /// The same for what is no sign of life.
+    fn visit(&mut self, key: u64, now: Now, act: impl FnOnce(&mut Topic, &mut Turn<'_>)) {
         // A topic that is gone: its clients have been told.
         let Some(topic) = self.topics.get_mut(&key) else { return };
         let mut turn = Turn {
@@ -583,7 +656,7 @@ impl<G: Ground> Shard<G> {
             std::mem::swap(&mut batch, &mut self.effects);
             for effect in batch.drain(..) {
                 match effect {
-                    Effect::Append { bookie, op } => bookie.add(op, &self.sink),
+                    Effect::Append { bookie, op } => self.adds.push(bookie, op),
                     Effect::Run(task) => {
                         let (context, arrivals) = (self.context.clone(), self.arrivals.clone());
                         // Ends with the topic's close, which waits for it, or with the runtime.
@@ -650,6 +723,7 @@ impl<G: Ground> Shard<G> {
             let (others, ack_logs) = (topic.other_ledgers(), topic.ack_logs());
             tracing::info!(topic = %name, "topic closed");
             self.topics.remove(&key);
+            self.rounds.closed(key);
             self.names.remove(&name);
             if let Some(reply) = delete {
                 self.delete(name, version, others, ack_logs, reply);
@@ -702,8 +776,8 @@ impl<G: Ground> Shard<G> {
         }
         self.swept = edge;
         let topics = &mut self.topics;
-        self.caching.retain(|key| topics.get_mut(key).is_some_and(Topic::expire_cache));
-        self.env.outbound.wake_shards();
+        self.caching.retain(|key| topics.get_mut(key).is_some_and(|topic| topic.expire_cache()));
+        self.env.outbound.wake_shards_but(self.env.shard);
     }
 
     fn finish_turn(&mut self, now: Now) {
@@ -715,11 +789,12 @@ impl<G: Ground> Shard<G> {
                 });
             }
         }
+        self.adds.send();
         for topic in self.out.flush() {
             self.mark_dirty(topic);
         }
         self.sweep_caches();
-        if !self.dirty.is_empty() {
+        if !self.dirty.is_empty() || self.rounds.is_under_way() {
             self.arrivals.notify.notify_one();
         }
     }
@@ -736,39 +811,11 @@ impl<G: Ground> Shard<G> {
         if self.window.ended(now.monotonic_ms, self.env.config.stats_window.as_millis() as u64).is_some() {
             self.env.publishes.roll();
         }
-        let keys: Vec<u64> = self.topics.keys().copied().collect();
-        for key in keys {
-            self.with(key, now, |topic, turn| topic.tick(turn));
-        }
-        self.delete_inactive(now);
-        self.close_unused(now);
-    }
-
-    fn delete_inactive(&mut self, now: Now) {
-        let Some(policy) = self.env.config.inactive_topics else { return };
-        if u128::from(now.monotonic_ms - self.inactive_checked_ms) < policy.check_interval.as_millis() {
-            return;
-        }
-        self.inactive_checked_ms = now.monotonic_ms;
-        let keys: Vec<u64> = self.topics.keys().copied().collect();
-        for key in keys {
-            self.with(key, now, |topic, turn| topic.delete_if_inactive(turn));
-        }
-    }
-
-    /// Closes those that nobody has used for longest when there are too many.
-    fn close_unused(&mut self, now: Now) {
-        let unused = |topic: &Topic| topic.unused_since_ms().map(|since_ms| (since_ms, topic.key));
-        let mut all: Vec<(u64, u64)> = self.topics.values().filter_map(unused).collect();
-        let surplus = all.len().saturating_sub(self.max_unused_topics);
-        if surplus == 0 {
-            return;
-        }
-        all.sort_unstable();
-        for (_, key) in all.into_iter().take(surplus) {
-            // Nobody waits for it.
-            let (reply, _) = oneshot::channel();
-            self.with(key, now, |topic, turn| topic.close(reply, turn));
+        self.begin_ticks();
+        let interval = self.env.config.inactive_topics.map(|policy| policy.check_interval);
+        if interval.is_some_and(|every| u128::from(now.monotonic_ms - self.inactive_checked_ms) >= every.as_millis()) {
+            self.inactive_checked_ms = now.monotonic_ms;
+            self.visit_all(Visit::DeleteIfInactive);
         }
     }
 
@@ -880,7 +927,7 @@ impl<G: Ground> Shard<G> {
             next_key: &mut self.next_key,
         };
         let topic = Topic::new(key, name.clone(), grant.term, policies.clone(), log, &mut turn);
-        self.topics.insert(key, topic);
+        self.topics.insert(key, Box::new(topic));
         self.names.insert(name.clone(), Slot::Open(key));
         let group = grant.policies.group();
         self.with(key, now, |topic, turn| topic.set_policies(policies, group, config, turn));
@@ -976,28 +1023,38 @@ pub fn run_shard(
     Shard::new(index, count, env, storage, ground).run()
 }
 
-/// Starts the thread of a shard. The receiver resolves when it has ended.
-pub fn start_shard(
-    index: usize,
-    count: usize,
-    env: Env,
-    storage: Context,
-) -> Result<oneshot::Receiver<()>, BrokerError> {
+/// Starts the thread of a shard.
+pub fn start_shard(index: usize, count: usize, env: Env, storage: Context) -> Result<ShardThread, BrokerError> {
     let cannot = |error: std::io::Error| {
         BrokerError::new(BrokerErrorKind::Unknown, format!("cannot start shard {index}: {error}"))
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(cannot)?;
     let (end, ended) = oneshot::channel();
+    let (start, started) = std::sync::mpsc::sync_channel(1);
     std::thread::Builder::new()
         .name(format!("shard-{index}"))
         .spawn(move || {
-            let local = tokio::task::LocalSet::new();
-            local.block_on(&runtime, Shard::new(index, count, env, storage, Thread).run());
-            drop(local);
+            // Tasks of this kind of runtime wake each other without a system call; those of a `LocalSet` do not.
+            let runtime =
+                match tokio::runtime::Builder::new_current_thread().enable_all().build_local(Default::default()) {
+                    Ok(runtime) => runtime,
+                    Err(error) => return drop(start.send(Err(error))),
+                };
+            drop(start.send(Ok(runtime.metrics())));
+            let shard = runtime.spawn_local(Shard::new(index, count, env, storage, Thread).run());
+            // A panic has been reported where it happened.
+            let _ = runtime.block_on(shard);
             runtime.shutdown_background();
             // Nobody may wait any more.
             let _ = end.send(());
         })
         .map_err(cannot)?;
-    Ok(ended)
+    let metrics = started.recv().map_err(std::io::Error::other).flatten().map_err(cannot)?;
+    Ok(ShardThread { ended, metrics })
+}
+
+/// A shard that runs.
+pub struct ShardThread {
+    /// Resolves when the thread has ended.
+    pub ended: oneshot::Receiver<()>,
+    pub metrics: tokio::runtime::RuntimeMetrics,
 }

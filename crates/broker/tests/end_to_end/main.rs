@@ -176,7 +176,7 @@ async fn a_failed_write_disconnects_the_producers_and_nothing_confirmed_is_lost(
         Outgoing::SendError { sequence_id: 1, kind: BrokerErrorKind::Persistence, .. } => {}
         other => panic!("expected an error, got {other:?}"),
     }
-    assert!(matches!(client.next().await, Outgoing::CloseProducer { producer_id: 1 }));
+    assert!(matches!(client.next().await, Outgoing::CloseProducer { producer_id: 1, .. }));
     // The client comes back, and is refused only while the ledger is being recovered.
     let producer = loop {
         match client.produce_to(TOPIC).await {

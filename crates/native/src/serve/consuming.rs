@@ -1,6 +1,5 @@
 //! Consumers and what they ask for.
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -132,7 +131,7 @@ impl Connection {
         let proto::CommandCloseConsumer { consumer_id, request_id, .. } = close;
         match self.consumers.slots.remove(&consumer_id) {
             Some(ConsumerSlot::Open(consumer)) => self.start(async move {
-                match Rc::try_unwrap(consumer) {
+                match Arc::try_unwrap(consumer) {
                     Ok(handle) => handle.close().await,
                     // A request still needs it, and closes it by being done.
                     Err(shared) => drop(shared),

@@ -19,7 +19,7 @@ use super::super::rights::{COORDINATORS, check};
 impl Connection {
     pub(super) fn connect_coordinator(&mut self, request: proto::CommandTcClientConnectRequest) {
         let proto::CommandTcClientConnectRequest { request_id, tc_id } = request;
-        self.with_transactions(request_id, async move |broker, caller| {
+        self.with_transactions(request_id, move |broker, caller| async move {
             let connected = async {
                 may_use_coordinator(&broker, &caller, tc_id).await?;
                 broker.connect_coordinator(tc_id).await
@@ -31,7 +31,7 @@ impl Connection {
     pub(super) fn begin_transaction(&mut self, request: proto::CommandNewTxn) {
         let (request_id, coordinator) = (request.request_id, request.tc_id());
         let ttl_ms = request.txn_ttl_millis();
-        self.with_transactions(request_id, async move |broker, caller| {
+        self.with_transactions(request_id, move |broker, caller| async move {
             let answer = |id, refused| Some(replies::transaction_begun(request_id, coordinator, id, refused));
             if let Err(refused) = may_use_coordinator(&broker, &caller, coordinator).await {
                 return answer(None, Some((replies::server_error(refused.kind), refused.message)));
@@ -48,7 +48,7 @@ impl Connection {
     pub(super) fn add_topics_to_transaction(&mut self, request: proto::CommandAddPartitionToTxn) {
         let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
         let topics = request.partitions.into_iter().map(|name| Participant::Topic(name.into())).collect();
-        self.with_transactions(request_id, async move |broker, caller| {
+        self.with_transactions(request_id, move |broker, caller| async move {
             Some(replies::topics_added(request_id, id, join(&broker, &caller, id, topics).await))
         });
     }
@@ -60,7 +60,7 @@ impl Connection {
             name: one.subscription.into(),
         };
         let subscriptions = request.subscription.into_iter().map(participant).collect();
-        self.with_transactions(request_id, async move |broker, caller| {
+        self.with_transactions(request_id, move |broker, caller| async move {
             Some(replies::subscriptions_added(request_id, id, join(&broker, &caller, id, subscriptions).await))
         });
     }
@@ -77,7 +77,7 @@ impl Connection {
                 ));
             }
         };
-        self.with_transactions(request_id, async move |broker, caller| {
+        self.with_transactions(request_id, move |broker, caller| async move {
             let what = CoordinatorRequest::End { id, caller: owner_of(&broker, &caller).await, outcome };
             let result = broker.ask_coordinator(id.coordinator, what).await;
             Some(replies::transaction_ended(request_id, id, replies::transaction_error(&result)))
@@ -103,7 +103,7 @@ impl Connection {
         let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
         let proto::Subscription { topic, subscription } = request.subscription.unwrap_or_default();
         let (outcome, oldest) = (outcome_of(request.txn_action), oldest_of(request.txnid_least_bits_of_low_watermark));
-        self.with_transactions(request_id, async move |broker, caller| {
+        self.with_transactions(request_id, move |broker, caller| async move {
             let ended = async {
                 let topic = may_take_part(&broker, &caller, Right::SuperUser, &topic, None).await?;
                 broker.end_transaction_on_subscription(&topic, &subscription, id, outcome?, oldest).await
@@ -112,10 +112,10 @@ impl Connection {
         });
     }
 
-    fn with_transactions(
+    fn with_transactions<F: Future<Output = Option<Command>> + Send>(
         &mut self,
         request_id: u64,
-        answer: impl AsyncFnOnce(Broker, Caller) -> Option<Command> + 'static,
+        answer: impl FnOnce(Broker, Caller) -> F + Send + 'static,
     ) {
         if !self.shared.broker.has_transactions() {
             return self.refuse_transaction(request_id);

@@ -180,7 +180,11 @@ impl Connection {
     }
 
     /// Runs one step of a watcher, until it is closed.
-    fn start_watching(&mut self, mut given_up: oneshot::Receiver<()>, step: impl Future<Output = Watched> + 'static) {
+    fn start_watching(
+        &mut self,
+        mut given_up: oneshot::Receiver<()>,
+        step: impl Future<Output = Watched> + Send + 'static,
+    ) {
         self.start(async move {
             // Closed comes first: nothing more is said then, and nothing else is lost.
             tokio::select! {

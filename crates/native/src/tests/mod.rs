@@ -7,6 +7,7 @@ mod credentials;
 mod finding;
 mod flow;
 mod hostile;
+mod moving;
 mod resting;
 mod rights;
 mod stage;

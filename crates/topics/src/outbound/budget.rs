@@ -87,8 +87,8 @@ impl OutboundBudget {
     }
 
     /// Gives every shard a turn.
-    pub(crate) fn wake_shards(&self) {
-        self.shards.iter().for_each(|mailbox| mailbox.wake());
+    pub(crate) fn wake_shards_but(&self, awake: usize) {
+        self.shards.iter().enumerate().filter(|(shard, _)| *shard != awake).for_each(|(_, mailbox)| mailbox.wake());
     }
 
     /// Asks for a [`Command::Room`] to `shard` once it is worth trying again. The shard looks for itself now and then, too:

@@ -12,6 +12,7 @@ use rates::Limit;
 use tokio::sync::{Notify, oneshot};
 
 use crate::mailbox::Command;
+use crate::moves::Moved;
 use crate::outbound::OutboundBudget;
 
 /// One thing a connection must send. Everything a door needs to build the frame is inside.
@@ -40,6 +41,7 @@ pub enum Outgoing {
     /// The broker closes the producer by itself.
     CloseProducer {
         producer_id: u64,
+        moved: Option<Box<Moved>>,
     },
     /// The broker closes the consumer by itself.
     CloseConsumer {

@@ -18,6 +18,26 @@ pub(super) struct Idleness {
     inactive_since_ms: Option<u64>,
 }
 
+/// For how many more ticks a topic counts as one in which something happens.
+#[derive(Default)]
+pub(crate) struct Liveliness(u8);
+
+impl Liveliness {
+    /// Longer than what follows from an event takes: a lazy write of a cursor, the wait for the last receipts.
+    const TICKS: u8 = 4;
+
+    /// Something happens. True: it was quiet.
+    pub(crate) fn stir(&mut self) -> bool {
+        std::mem::replace(&mut self.0, Self::TICKS) == 0
+    }
+
+    /// A tick has passed. True: it is lively still.
+    pub(crate) fn fade(&mut self) -> bool {
+        self.0 = self.0.saturating_sub(1);
+        self.0 > 0
+    }
+}
+
 /// A topic that is being deleted because nobody uses it; what else there is of it goes afterwards.
 pub struct Retired {
     pub topic: TopicName,
@@ -86,6 +106,23 @@ impl Topic {
     /// Since when nobody has been using it, by the monotonic clock.
     pub(crate) fn unused_since_ms(&self) -> Option<u64> {
         self.upkeep.idleness.unused_since_ms
+    }
+
+    pub(crate) fn close_if_unused(&mut self, turn: &mut Turn<'_>) {
+        if self.is_unused() {
+            // Nobody waits for it.
+            self.close(oneshot::channel().0, turn);
+        }
+    }
+
+    /// Gives back the room of queues: nothing has happened for a while.
+    pub(crate) fn shrink(&mut self) {
+        self.publishing.pending.shrink_to_fit();
+        self.waiting.shrink_to_fit();
+        self.consuming.creating.shrink_to_fit();
+        if let Some(ledger) = self.ledger.managed_mut() {
+            ledger.shrink();
+        }
     }
 
     /// Deletes the topic if it has been inactive for long enough and nothing of it has to be retained.

@@ -38,7 +38,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 
 use self::followers::{Followers, is_reserved};
-use self::idleness::Idleness;
+use self::idleness::{Idleness, Liveliness};
 use self::looks::{Look, no_subscription};
 use self::owners::{Owner, Tokens};
 use self::properties::PendingChanges;
@@ -50,6 +50,7 @@ use self::throttling::Throttling;
 use crate::ack_log::AckLog;
 use crate::chores::Chore;
 use crate::mailbox::{Mailbox, Reply, TopicRequest};
+use crate::moves::MoveEnd;
 use crate::outbound::{OutboundBudget, Outboxes};
 use crate::subscription::Subscription;
 
@@ -126,6 +127,9 @@ pub(crate) struct Topic {
     called_at_ms: Option<u64>,
     /// The shard has it on its list of those whose caches hold something.
     pub caching: bool,
+    pub liveliness: Liveliness,
+    /// It is about to be closed, and to be served again at once.
+    pub moving: Option<MoveEnd>,
     /// To be deleted when it is closed.
     pub delete: Option<Reply<()>>,
     /// The shard takes them and lets them run.
@@ -201,6 +205,8 @@ impl Topic {
             call_at_ms: None,
             called_at_ms: None,
             caching: false,
+            liveliness: Liveliness::default(),
+            moving: None,
             delete: None,
             new_ack_logs: Vec::new(),
             publishing: Publishing::new(epoch),

@@ -17,6 +17,7 @@ use self::access::Access;
 use super::owners::Owner;
 use super::stats::DropRate;
 use super::{Rates, State, Topic, Turn, answer};
+use crate::moves::Moved;
 use crate::outbound::{OutSlot, Outgoing};
 use crate::producing::{
     AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,
@@ -93,7 +94,7 @@ pub(super) struct LateAnswer {
 
 /// Everybody who writes to a topic, and what is on its way.
 pub(super) struct Publishing {
-    pub producers: FxHashMap<u64, Producer>,
+    pub producers: FxHashMap<u64, Box<Producer>>,
     pub by_name: FxHashMap<Arc<str>, u64>,
     pub access: Access,
     /// Sent to the managed ledger and not confirmed, in order.
@@ -202,7 +203,7 @@ impl Topic {
             pending: 0,
             state: ProducerState::Open,
         };
-        self.publishing.producers.insert(key, producer);
+        self.publishing.producers.insert(key, Box::new(producer));
         self.publishing.by_name.insert(name.clone(), key);
         self.tell_limits(key, turn);
         let handle =
@@ -399,10 +400,12 @@ impl Topic {
     }
 
     pub(super) fn disconnect_producers(&mut self, turn: &mut Turn<'_>) {
+        let moving = self.moving.clone().filter(|_| !self.is_staying() && self.delete.is_none());
+        let moved = moving.map(|end| Box::new(Moved { topic: self.name.clone(), end }));
         let keys: Vec<u64> = self.publishing.producers.keys().copied().collect();
         for key in keys {
             let producer = &self.publishing.producers[&key];
-            let close = Outgoing::CloseProducer { producer_id: producer.producer_id };
+            let close = Outgoing::CloseProducer { producer_id: producer.producer_id, moved: moved.clone() };
             turn.out.push(producer.slot, close);
             self.remove_producer(key, turn);
         }

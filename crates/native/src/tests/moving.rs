@@ -1,0 +1,58 @@
+//! Topics that move, and connections that follow their topics.
+
+use broker::BrokerConfig;
+use pulsar_proto::proto::base_command::Type;
+use pulsar_proto::{Command, NamespaceName};
+
+use super::super::NativeConfig;
+use super::client::{Client, flow};
+use super::stage::on_stage;
+
+#[test]
+fn a_producer_hears_where_its_topic_is_when_that_serves_again() {
+    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
+        let mut client = Client::hello(stage.address).await;
+        client.open_producer(1, "t").await;
+        for round in 0..10 {
+            let unloading = async {
+                match round % 2 {
+                    0 => stage.unload("t").await,
+                    _ => stage.broker.unload_namespace(&NamespaceName::parse("public/default").unwrap()).await.unwrap(),
+                }
+            };
+            let returning = async {
+                let Command::CloseProducer(close) = client.next_command().await else { panic!("not closed") };
+                assert_eq!(close.assigned_broker_service_url(), stage.broker.config().service_url);
+                client.open_producer(1, "t").await;
+                client.publish(1, round, b"x").await;
+                assert_eq!(client.next_type().await, Some(Type::SendReceipt));
+            };
+            tokio::join!(unloading, returning);
+        }
+    });
+}
+
+#[test]
+fn nothing_is_lost_when_a_connection_changes_threads() {
+    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
+        // They are dealt to the two threads, so one of them is not with the topic.
+        let (mut producer, mut consumer) = (Client::hello(stage.address).await, Client::hello(stage.address).await);
+        producer.open_producer(1, "t").await;
+        consumer.open_consumer(1, "t").await;
+        consumer.say(flow(1, 1_000_000)).await;
+        let mut since_the_move = 0;
+        for number in 0..20_000 {
+            producer.publish(1, number, b"x").await;
+            let Command::SendReceipt(receipt) = producer.next_command().await else { panic!("no receipt") };
+            let Command::Message(message) = consumer.next_command().await else { panic!("no message") };
+            assert_eq!((receipt.sequence_id, message.message_id.entry_id), (number, number));
+            since_the_move += u32::from(stage.door.stats().moved > 0);
+            if since_the_move == 20 {
+                return stage.door.stop().await;
+            }
+            // The topic's thread has time to spare.
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+        panic!("nobody has moved");
+    });
+}

@@ -1,0 +1,164 @@
+//! What is done to many topics in a row: a few in each turn, so that no publish waits for all of them.
+//!
+//! A topic hears every second that time passes. In a shard with many, one in which nothing has happened for a while hears it less often.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use managed_ledger::Now;
+use pulsar_proto::TxnId;
+use rustc_hash::FxHashMap;
+use tokio::sync::oneshot;
+
+use super::{Ground, Shard, shrink};
+use crate::topic::Topic;
+
+/// Some 100 µs of work.
+const VISITS_PER_TURN: usize = 128;
+
+/// So many quiet topics tick in a second, as long as each does within [`MAX_TICKS_APART`].
+const QUIET_PER_TICK: usize = 1024;
+const MAX_TICKS_APART: usize = 16;
+
+pub(super) enum Visit {
+    Tick,
+    DeleteIfInactive,
+    CloseIfUnused,
+    /// Answered after the last one.
+    CheckQuotas(oneshot::Sender<()>),
+    OldestTransactions(Arc<[TxnId]>),
+}
+
+struct Round {
+    visit: Visit,
+    left: std::vec::IntoIter<u64>,
+}
+
+#[derive(Default)]
+pub(super) struct Rounds {
+    queue: VecDeque<Round>,
+    ticks: u64,
+    /// They tick next time, whoever's turn it is.
+    lively: Vec<u64>,
+    /// Since when, by the monotonic clock, as of their last ticks.
+    unused: FxHashMap<u64, u64>,
+}
+
+impl Rounds {
+    pub(super) fn is_under_way(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    pub(super) fn woke(&mut self, topic: u64) {
+        self.lively.push(topic);
+    }
+
+    pub(super) fn closed(&mut self, topic: u64) {
+        self.unused.remove(&topic);
+        shrink(&mut self.unused);
+    }
+
+    fn begin(&mut self, visit: Visit, topics: Vec<u64>) {
+        self.queue.push_back(Round { visit, left: topics.into_iter() });
+    }
+
+    /// Who of all topics ticks in this second.
+    fn next_to_tick(&mut self, all: impl ExactSizeIterator<Item = u64>) -> Vec<u64> {
+        self.ticks += 1;
+        let mask = all.len().div_ceil(QUIET_PER_TICK).next_power_of_two().min(MAX_TICKS_APART) as u64 - 1;
+        let has_turn = |topic: &u64| (topic ^ self.ticks) & mask == 0;
+        let mut due = std::mem::take(&mut self.lively);
+        due.retain(|topic| !has_turn(topic));
+        due.extend(all.filter(has_turn));
+        due
+    }
+
+    /// Those that nobody has used for longest, beyond `max`.
+    fn surplus(&self, max: usize) -> Vec<u64> {
+        let Some(last) = self.unused.len().checked_sub(max.saturating_add(1)) else { return Vec::new() };
+        let mut all: Vec<(u64, u64)> = self.unused.iter().map(|(topic, since_ms)| (*since_ms, *topic)).collect();
+        all.select_nth_unstable(last);
+        all[..=last].iter().map(|(_, topic)| *topic).collect()
+    }
+}
+
+impl<G: Ground> Shard<G> {
+    pub(super) fn visit_all(&mut self, visit: Visit) {
+        self.rounds.begin(visit, self.topics.keys().copied().collect());
+    }
+
+    pub(super) fn begin_ticks(&mut self) {
+        if !self.rounds.queue.iter().any(|round| matches!(round.visit, Visit::Tick)) {
+            let due = self.rounds.next_to_tick(self.topics.keys().copied());
+            self.rounds.begin(Visit::Tick, due);
+        }
+    }
+
+    /// This turn's share. `work`: how many commands the turn had; long turns are few, and rounds must not fall behind.
+    pub(super) fn go_round(&mut self, work: usize, now: Now) {
+        let mut visits = VISITS_PER_TURN.max(work) * self.rounds.queue.len();
+        while let Some(mut round) = self.rounds.queue.pop_front() {
+            for key in round.left.by_ref().take(visits) {
+                visits -= 1;
+                match &round.visit {
+                    Visit::Tick => self.tick_topic(key, now),
+                    Visit::DeleteIfInactive => self.visit(key, now, Topic::delete_if_inactive),
+                    Visit::CloseIfUnused => self.with(key, now, Topic::close_if_unused),
+                    Visit::CheckQuotas(_) => self.visit(key, now, Topic::check_quotas),
+                    Visit::OldestTransactions(oldest) => {
+                        self.visit(key, now, |topic, turn| topic.end_transactions_before(oldest, turn));
+                    }
+                }
+            }
+            match round.visit {
+                _ if round.left.len() > 0 => return self.rounds.queue.push_front(round),
+                Visit::Tick => self.rounds.begin(Visit::CloseIfUnused, self.rounds.surplus(self.max_unused_topics)),
+                // Who asked may have given up.
+                Visit::CheckQuotas(reply) => _ = reply.send(()),
+                Visit::DeleteIfInactive | Visit::CloseIfUnused | Visit::OldestTransactions(_) => {}
+            }
+        }
+    }
+
+    fn tick_topic(&mut self, key: u64, now: Now) {
+        self.visit(key, now, Topic::tick);
+        let Some(topic) = self.topics.get_mut(&key) else { return };
+        if topic.liveliness.fade() {
+            self.rounds.woke(key);
+        } else {
+            topic.shrink();
+        }
+        match topic.unused_since_ms() {
+            Some(since_ms) => self.rounds.unused.insert(key, since_ms),
+            None => self.rounds.unused.remove(&key),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quiet_topics_of_a_full_shard_take_turns() {
+        for (topics, quiet_ticks) in [(2, 32), (1024, 32), (1025, 16), (5000, 4), (50_000, 2)] {
+            let (mut rounds, mut ticks) = (Rounds::default(), vec![0; topics]);
+            for _ in 0..32 {
+                rounds.woke(0);
+                for topic in rounds.next_to_tick((0..topics).map(|topic| topic as u64)) {
+                    ticks[topic as usize] += 1;
+                }
+            }
+            assert_eq!(ticks[0], 32, "the lively one of {topics}");
+            assert!(ticks[1..].iter().all(|ticks| *ticks == quiet_ticks), "{topics}");
+        }
+    }
+
+    #[test]
+    fn who_is_unused_for_longest_goes_first() {
+        let rounds = Rounds { unused: FxHashMap::from_iter([(1, 30), (2, 10), (3, 20)]), ..Rounds::default() };
+        for (max, expected) in [(usize::MAX, &[][..]), (3, &[]), (2, &[2]), (1, &[2, 3])] {
+            assert_eq!(rounds.surplus(max), expected);
+        }
+    }
+}
