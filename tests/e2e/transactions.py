@@ -123,7 +123,7 @@ def frameworks(server):
     client.close()
 
 
-def handover(java, folder):
+def handover(java, folder, segmented):
     """Topics and coordinators with open transactions go from a broker of ours to the original, and back."""
     from test_java_broker import JavaBroker
 
@@ -133,6 +133,7 @@ def handover(java, folder):
 
     running, original = cluster.Cluster(folder, cluster.zookeeper(folder / "zk"), hosts=[HERE]), JavaBroker(folder / "java")
     original.settings["transactionCoordinatorEnabled"] = "true"
+    original.settings["transactionBufferSegmentedSnapshotEnabled"] = str(segmented).lower()
     try:
         ours = running.broker(transactionCoordinatorEnabled="true")
         left = leave(ours, "there")
@@ -157,10 +158,11 @@ def main():
     parser.add_argument("--rounds", type=int, default=1000, help="of exactly-once")
     parser.add_argument("--seed", type=int, default=1, help="of exactly-once")
     parser.add_argument("--aborted", type=int, default=1_000_000, help="of costs")
+    parser.add_argument("--segmented", action="store_true", help="of handover: the original keeps its snapshots in segments")
     options, java = parser.parse_args(), languages.java()
     with tempfile.TemporaryDirectory() as folder:
         if options.what == "handover":
-            return handover(java, pathlib.Path(folder))
+            return handover(java, pathlib.Path(folder), options.segmented)
         server = Server(os.path.join(folder, "data")).start()
         try:
             if options.what == "costs":
