@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use axum::http::{Method, StatusCode};
 use tracing::info;
 
+use crate::browsers::without_token;
+
 /// A request that is to change something, and what came of it. Reading leaves no line.
 ///
 /// Its lines have a target of their own, `audit`, so that the log's filter can keep or drop them alone.
@@ -37,7 +39,7 @@ impl Change<'_> {
             original,
             from,
             method = method.as_str(),
-            path,
+            path = without_token(path),
             status = status.as_u16(),
             "administrative change"
         );
@@ -89,10 +91,10 @@ mod tests {
             original: None,
             from: Some(SocketAddr::from(([10, 0, 0, 5], 40000))),
             method: &Method::DELETE,
-            path: "/admin/v2/tenants/acme?force=true",
+            path: "/admin/v2/tenants/acme?token=a.b.c&force=true&token=d",
             status: StatusCode::NO_CONTENT,
         };
-        let expected = r#"INFO audit: administrative change role="ops" from="10.0.0.5:40000" method="DELETE" path="/admin/v2/tenants/acme?force=true" status=204"#;
+        let expected = r#"INFO audit: administrative change role="ops" from="10.0.0.5:40000" method="DELETE" path="/admin/v2/tenants/acme?token=****&force=true&token=****" status=204"#;
         assert_eq!(line(false, change).trim(), expected);
     }
 

@@ -1,15 +1,43 @@
 //! Browsers cannot give a WebSocket headers: they bring `?token=`, with or without `Bearer`.
 
 use axum::extract::Query;
-use axum::http::{HeaderMap, Uri, header};
+use axum::http::{HeaderMap, Method, Uri, header};
 
 /// Puts such a token where other clients have theirs.
-pub(crate) fn take_token(uri: &Uri, headers: &mut HeaderMap) {
-    if headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
+pub(crate) fn take_token(method: &Method, uri: &Uri, headers: &mut HeaderMap) {
+    if method == Method::GET
+        && headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
         && let Ok(Query(all)) = Query::<Vec<(String, String)>>::try_from_uri(uri)
         && let Some((_, token)) = all.iter().find(|(name, _)| name == "token")
         && let Ok(value) = format!("Bearer {}", token.trim_start_matches("Bearer ")).try_into()
     {
         headers.entry(header::AUTHORIZATION).or_insert(value);
+    }
+}
+
+/// Path and query for a log: without the value of a token, whether it was taken or not.
+pub(crate) fn without_token(target: &str) -> String {
+    let Some((path, query)) = target.split_once('?') else { return target.to_owned() };
+    let pairs: Vec<&str> =
+        query.split('&').map(|pair| if pair.starts_with("token=") { "token=****" } else { pair }).collect();
+    format!("{path}?{}", pairs.join("&"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_opening_of_a_websocket_brings_a_token() {
+        for (method, upgrade, expected) in [
+            (Method::GET, "WebSocket", Some("Bearer t")),
+            (Method::GET, "h2c", None),
+            (Method::POST, "websocket", None),
+            (Method::DELETE, "websocket", None),
+        ] {
+            let mut headers = HeaderMap::from_iter([(header::UPGRADE, upgrade.try_into().unwrap())]);
+            take_token(&method, &Uri::from_static("/x?a=b&token=t"), &mut headers);
+            assert_eq!(headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap()), expected, "{method}");
+        }
     }
 }

@@ -166,7 +166,7 @@ where
         }
         Ok((body, memory)) => {
             head.extensions.insert(remote);
-            take_token(&head.uri, &mut head.headers);
+            take_token(&head.method, &head.uri, &mut head.headers);
             let is_reading = Change::is_reading(&head.method);
             let (_waits, client) = watch::channel(());
             head.extensions.insert(Client(client));
