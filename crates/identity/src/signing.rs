@@ -1,6 +1,7 @@
 //! Keys of one's own and the tokens that they sign: the side of those who give tokens out.
 //!
 //! As in the original, the key decides which algorithm signs: a secret key and one of RSA by their length, the others by their curve.
+//! [`SigningKey::using`] chooses another.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,7 +16,7 @@ use serde_json::Value;
 use tls::der::{Der, INTEGER, OBJECT_ID, OCTET_STRING, SEQUENCE};
 
 use crate::Refused;
-use crate::keys::{self, CURVE_P256, CURVE_P384, CURVE_P521, ELLIPTIC_CURVE, Key, RSA};
+use crate::keys::{self, CURVE_P256, CURVE_P384, CURVE_P521, ELLIPTIC_CURVE, Key, Mismatch, RSA};
 use crate::source::{self, BadSource};
 use crate::token::{Token, check_times, decode, encode};
 
@@ -47,7 +48,7 @@ pub struct SigningKey {
 }
 
 enum Signer {
-    Secret(hmac::Key),
+    Secret(Vec<u8>, hmac::Algorithm),
     Rsa(Box<RsaKeyPair>, &'static dyn RsaEncoding),
     Curve(EcdsaKeyPair),
     /// A curve that `ring` does not have.
@@ -67,7 +68,7 @@ impl SigningKey {
             32.. => ("HS256", hmac::HMAC_SHA256),
             _ => return Err(keys::too_short(bytes.len()).into()),
         };
-        Ok(SigningKey { algorithm, signer: Signer::Secret(hmac::Key::new(kind, &bytes)) })
+        Ok(SigningKey { algorithm, signer: Signer::Secret(bytes, kind) })
     }
 
     /// `value`: as [`SigningKey::secret`] takes it, of a private key in PKCS#8 form, DER or PEM.
@@ -116,6 +117,29 @@ impl SigningKey {
         }
     }
 
+    /// The same key, signing with that algorithm.
+    ///
+    /// # Errors
+    /// [`BadKey::Unusable`]: the key is of another kind, or too short for it.
+    pub fn using(self, algorithm: &str) -> Result<Self, BadKey> {
+        let fitting = match self.signer {
+            Signer::Secret(key, _) => WITH_SECRETS
+                .into_iter()
+                .find(|(name, kind)| *name == algorithm && key.len() >= kind.digest_algorithm().output_len())
+                .map(|(name, kind)| (name, Signer::Secret(key, *kind))),
+            Signer::Rsa(pair, _) => WITH_RSA
+                .into_iter()
+                .find(|(name, _)| *name == algorithm)
+                .map(|(name, encoding)| (name, Signer::Rsa(pair, encoding))),
+            signer @ (Signer::Curve(_) | Signer::P521(_)) => {
+                (self.algorithm == algorithm).then_some((self.algorithm, signer))
+            }
+        };
+        let (algorithm, signer) =
+            fitting.ok_or_else(|| format!("{algorithm} does not fit the key, which is one for {}", self.algorithm))?;
+        Ok(SigningKey { algorithm, signer })
+    }
+
     /// What it signs with: `HS256` and so on.
     pub fn algorithm(&self) -> &'static str {
         self.algorithm
@@ -142,7 +166,7 @@ impl SigningKey {
         let signed = format!("{}.{}", encode(header.as_bytes()), encode(claims.as_bytes()));
         let random = SystemRandom::new();
         let signature = match &self.signer {
-            Signer::Secret(key) => hmac::sign(key, signed.as_bytes()).as_ref().to_vec(),
+            Signer::Secret(key, kind) => hmac::sign(&hmac::Key::new(*kind, key), signed.as_bytes()).as_ref().to_vec(),
             Signer::Rsa(pair, encoding) => {
                 let mut signature = vec![0; pair.public().modulus_len()];
                 pair.sign(*encoding, &random, signed.as_bytes(), &mut signature).map_err(|_| NO_RANDOM)?;
@@ -154,6 +178,17 @@ impl SigningKey {
         Ok(format!("{signed}.{}", encode(&signature)))
     }
 }
+
+static WITH_SECRETS: [(&str, &hmac::Algorithm); 3] =
+    [("HS256", &hmac::HMAC_SHA256), ("HS384", &hmac::HMAC_SHA384), ("HS512", &hmac::HMAC_SHA512)];
+static WITH_RSA: [(&str, &dyn RsaEncoding); 6] = [
+    ("RS256", &signature::RSA_PKCS1_SHA256),
+    ("RS384", &signature::RSA_PKCS1_SHA384),
+    ("RS512", &signature::RSA_PKCS1_SHA512),
+    ("PS256", &signature::RSA_PSS_SHA256),
+    ("PS384", &signature::RSA_PSS_SHA384),
+    ("PS512", &signature::RSA_PSS_SHA512),
+];
 
 const NO_RANDOM: &str = "this system gives no random numbers";
 const NO_PRIVATE_KEY: &str =
@@ -177,6 +212,12 @@ impl CheckingKey {
     /// [`BadKey`].
     pub fn public(value: &str) -> Result<Self, BadKey> {
         Ok(CheckingKey(Key::public(&source::read(value)?)?))
+    }
+
+    /// Whether tokens of that algorithm can be checked with it.
+    pub fn fits(&self, algorithm: &str) -> bool {
+        // The signature is the last thing that is looked at.
+        self.0.verify(algorithm, b"", b"") == Err(Mismatch::Signature)
     }
 
     /// The claims of a token that this key's owner has signed and that holds now: JSON, as it was signed.

@@ -67,7 +67,7 @@ Example:
   hulse tokens create-secret-key --output secret.key
   hulse tokens create --secret-key file:///path/secret.key --subject alice --expiry-time 30d > alice.token")]
 pub struct Create {
-    /// Algorithm of the key; the key itself tells it, too
+    /// Algorithm that signs; without it the kind and length of the key decide
     #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRETS.iter().chain(&PAIRS)))]
     signature_algorithm: Option<String>,
     /// Role that the token proves
@@ -103,7 +103,7 @@ pub struct Token {
 
 #[derive(Debug, Args)]
 pub struct Validate {
-    /// Algorithm of the key; the key itself tells it, too
+    /// Algorithm that the key has to be good for
     #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRETS.iter().chain(&PAIRS)))]
     signature_algorithm: Option<String>,
     #[command(flatten)]
@@ -171,6 +171,10 @@ fn create(arguments: &Create) -> Result<(), Failure> {
             return Err(usage("Only one of --secret-key and --private-key needs to be passed for signing a token"));
         }
     };
+    let key = match &arguments.signature_algorithm {
+        Some(algorithm) => key.using(algorithm)?,
+        None => key,
+    };
     let expires = match arguments.expiry_time {
         Some(time) => Some(now().checked_add(time).ok_or_else(|| usage("--expiry-time is too far away"))?),
         None => None,
@@ -204,6 +208,11 @@ fn validate(arguments: &Validate) -> Result<(), Failure> {
             return Err(usage("Only one of --secret-key and --public-key needs to be passed for signing a token"));
         }
     };
+    if let Some(algorithm) = arguments.signature_algorithm.as_ref().filter(|algorithm| !key.fits(algorithm)) {
+        return Err(usage(&format!(
+            "{algorithm} does not fit the key: name another key, or leave --signature-algorithm out"
+        )));
+    }
     let claims =
         key.claims(&arguments.token.read()?, now()).map_err(|refused| usage(&format!("not valid: {refused}")))?;
     say(&java::text(&claims).unwrap_or_else(|| String::from_utf8_lossy(&claims).into_owned()));

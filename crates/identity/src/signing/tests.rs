@@ -86,3 +86,28 @@ fn keys_that_are_none() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn an_algorithm_that_is_asked_for_signs_or_is_refused() {
+    let secret = format!("data:,{}", "k".repeat(48));
+    for (kind, fitting) in
+        [("secret", "HS256 HS384"), ("RS256", "RS256 RS384 RS512 PS256 PS384 PS512"), ("ES384", "ES384")]
+    {
+        for algorithm in "HS256 HS384 HS512 RS256 RS384 RS512 PS256 PS384 PS512 ES256 ES384 ES512".split(' ') {
+            let (signing, checking) = match kind {
+                "secret" => (SigningKey::secret(&secret), CheckingKey::secret(&secret)),
+                _ => (SigningKey::private(original("key", kind)), CheckingKey::public(original("public", kind))),
+            };
+            let (signing, checking) = (signing.unwrap().using(algorithm), checking.unwrap());
+            assert_eq!(
+                [signing.is_ok(), checking.fits(algorithm)],
+                [fitting.contains(algorithm); 2],
+                "{kind} {algorithm}"
+            );
+            if let Ok(signing) = signing {
+                assert_eq!(signing.algorithm(), algorithm);
+                checking.claims(&signing.sign("a", None, &[]).unwrap(), UNIX_EPOCH).unwrap();
+            }
+        }
+    }
+}
