@@ -40,6 +40,9 @@ fn cut<'b>(bytes: &'b [u8], mark: &str) -> Option<(&'b [u8], &'b [u8])> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::{btree_map, vec};
+    use proptest::prelude::*;
+
     use super::*;
 
     #[test]
@@ -52,5 +55,32 @@ mod tests {
         assert_eq!(fields(kind, body), Some(expected));
         assert_eq!(fields("application/json", body), None);
         (0..body.len()).for_each(|end| assert_eq!(fields(kind, &body[..end]), None, "{end}"));
+    }
+
+    /// Mostly of what means something in a form.
+    fn pieces() -> impl Strategy<Value = Vec<u8>> {
+        let words = ["--", "b", "\r\n", "\r\n\r\n", "\r\n--b", ";name=", "\""].map(|word| word.as_bytes().to_vec());
+        let piece = prop_oneof![4 => proptest::sample::select(words.to_vec()), 1 => vec(any::<u8>(), 0..3)];
+        vec(piece, 0..30).prop_map(|pieces| pieces.concat())
+    }
+
+    proptest! {
+        #[test]
+        fn nothing_panics(boundary in "b|[b\" ;=ü-]{0,3}", body in pieces()) {
+            let found = fields(&format!("a; boundary={boundary}"), &body).unwrap_or_default();
+            prop_assert!(found.values().map(|content| content.len()).sum::<usize>() <= body.len());
+        }
+
+        #[test]
+        fn fields_come_back_unless_they_are_too_many(sent in btree_map("[a-z]{1,5}", pieces(), 0..MAX_FIELDS + 3)) {
+            let mut body = Vec::new();
+            for (name, content) in &sent {
+                let head = format!("--between\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n");
+                body.extend([head.as_bytes(), content, b"\r\n"].concat());
+            }
+            body.extend(b"--between--");
+            let expected = sent.iter().map(|(name, content)| (name.as_str(), content.as_slice())).collect();
+            prop_assert_eq!(fields("a; boundary=between", &body), (sent.len() <= MAX_FIELDS).then_some(expected));
+        }
     }
 }
