@@ -15,7 +15,6 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use broker::door::CoordinatorStats;
 use broker::stats::{
     ConsumerMetrics, MetricsDetail, PUBLISH_US, PublishCounts, QuotaChecks, ShardMetrics, StorageMetrics,
     SubscriptionMetrics, TopicMetrics,
@@ -67,7 +66,6 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     page.quota_checks(&admin.broker.backlog_quota_checks());
     page.topics_of_namespaces(&topics);
     let coordinators = admin.broker.running_coordinators().await;
-    page.older_names(&coordinators);
     page.transactions(&coordinators, &topics, settings.topic_metrics);
     if settings.bundle_metrics {
         page.bundles(&admin.broker, &topics).await;
@@ -194,22 +192,6 @@ impl Page {
         // Dashboards fill their menus of brokers from it.
         self.family("jvm_info", "gauge");
         self.value("jvm_info", &[("runtime", "hulse")], Number::Whole(1));
-    }
-
-    /// Counters of coordinators as dashboards call them.
-    fn older_names(&mut self, coordinators: &BTreeMap<u64, CoordinatorStats>) {
-        if coordinators.is_empty() {
-            return;
-        }
-        for (index, name) in ["created", "committed", "aborted", "timeout", "append_log"].iter().enumerate() {
-            let name = format!("pulsar_txn_{name}_count");
-            self.family(&name, "gauge");
-            for (id, CoordinatorStats { counters, .. }) in coordinators {
-                let all =
-                    [counters.created, counters.committed, counters.aborted, counters.timed_out, counters.records];
-                self.value(&name, &[("coordinator_id", &id.to_string())], all[index].into());
-            }
-        }
     }
 
     fn broker(&mut self, topics: &[TopicMetrics]) {

@@ -209,12 +209,7 @@ fn refusal(admin: &Admin, caller: &Caller, right: Right, object: Object<'_>, den
         Denied::NoTenant if !about_tenants => return Refusal::not_found("Tenant does not exist"),
         Denied::NoTenant | Denied::NoRight { .. } | Denied::Prefix { .. } => {}
     }
-    let name = match object {
-        Object::Cluster => admin.broker.config().broker_id.clone(),
-        Object::Tenant(name) => name.to_owned(),
-        Object::Namespace(name) => name.to_string(),
-        Object::Topic(name) | Object::Subscription(name, _) => name.to_string(),
-    };
+    let name = if matches!(object, Object::Cluster) { &admin.broker.config().broker_id } else { object.name() };
     let who = || {
         let (original, role) = (caller.original().unwrap_or("null"), caller.role().unwrap_or("null"));
         format!("originalPrincipal [{original}] and clientAppId [{role}]")

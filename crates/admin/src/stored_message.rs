@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::IntoResponse;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use broker::door::{StoredMessage, iso_time};
 use prost::Message as _;
 
@@ -52,12 +54,18 @@ fn headers(message: &StoredMessage) -> HeaderMap {
     out.add_some("uncompressed-size", metadata.uncompressed_size);
     out.add_some("encryption-algo", metadata.encryption_algo.as_ref());
     for key in &metadata.encryption_keys {
-        out.add("base64-encryption-keys", base64(&key.encode_to_vec()));
+        out.add("base64-encryption-keys", BASE64_STANDARD.encode(key.encode_to_vec()));
     }
-    out.add_some("base64-encryption-param", metadata.encryption_param.as_deref().map(base64));
-    out.add_some("base64-schema-version", metadata.schema_version.as_deref().map(base64));
+    out.add_some(
+        "base64-encryption-param",
+        metadata.encryption_param.as_deref().map(|bytes| BASE64_STANDARD.encode(bytes)),
+    );
+    out.add_some(
+        "base64-schema-version",
+        metadata.schema_version.as_deref().map(|bytes| BASE64_STANDARD.encode(bytes)),
+    );
     out.add_some("partition-key-b64-encoded", metadata.partition_key_b64_encoded);
-    out.add_some("base64-ordering-key", metadata.ordering_key.as_deref().map(base64));
+    out.add_some("base64-ordering-key", metadata.ordering_key.as_deref().map(|bytes| BASE64_STANDARD.encode(bytes)));
     out.add_some("marker-type", metadata.marker_type);
     out.add_some("txnid-least-bits", metadata.txnid_least_bits);
     out.add_some("txnid-most-bits", metadata.txnid_most_bits);
@@ -103,30 +111,9 @@ fn ascii_json(map: &BTreeMap<&str, &str>) -> String {
     out
 }
 
-fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for group in bytes.chunks(3) {
-        let bits = (0..3).fold(0u32, |bits, at| bits << 8 | u32::from(group.get(at).copied().unwrap_or(0)));
-        for place in 0..4 {
-            let digit = ALPHABET[(bits >> (18 - 6 * place)) as usize & 63];
-            out.push(if place <= group.len() { char::from(digit) } else { '=' });
-        }
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn base64_is_padded() {
-        for (bytes, text) in [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")] {
-            assert_eq!(base64(bytes.as_bytes()), text);
-        }
-        assert_eq!(base64(&[0xff, 0xfe]), "//4=");
-    }
 
     #[test]
     fn properties_survive_in_a_header() {

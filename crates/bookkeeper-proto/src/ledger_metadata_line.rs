@@ -1,5 +1,8 @@
 //! The metadata of a ledger as tools show them: one line, in the original's order and names.
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+
 use crate::{BookieId, DigestType, LedgerMetadata, LedgerState};
 
 impl LedgerMetadata {
@@ -60,26 +63,5 @@ fn digest_name(digest: DigestType) -> &'static str {
 }
 
 fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::from("base64:");
-    for three in bytes.chunks(3) {
-        let bits = (0..3).fold(0u32, |bits, i| bits << 8 | u32::from(three.get(i).copied().unwrap_or(0)));
-        for i in 0..4 {
-            let digit = DIGITS[(bits >> (18 - 6 * i)) as usize & 63];
-            text.push(if i <= three.len() { char::from(digit) } else { '=' });
-        }
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::base64;
-
-    #[test]
-    fn base64_with_padding() {
-        for (bytes, text) in [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")] {
-            assert_eq!(base64(bytes.as_bytes()), format!("base64:{text}"));
-        }
-    }
+    format!("base64:{}", BASE64_STANDARD.encode(bytes))
 }

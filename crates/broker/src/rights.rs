@@ -21,7 +21,8 @@ pub enum Object<'a> {
 }
 
 impl Object<'_> {
-    fn name(&self) -> &str {
+    /// Of a subscription that of its topic; empty for the cluster.
+    pub fn name(&self) -> &str {
         match self {
             Object::Cluster => "",
             Object::Tenant(name) => name,

@@ -21,11 +21,17 @@ impl Sums {
     fn coordinator(&mut self, id: u64, stats: &CoordinatorStats) {
         let (labels, counters) = (vec![("coordinator_id", id.to_string())], stats.counters);
         self.add("active_count", &labels, stats.active);
-        self.add("created_total", &labels, counters.created);
-        self.add("committed_total", &labels, counters.committed);
-        self.add("aborted_total", &labels, counters.aborted);
-        self.add("timeout_total", &labels, counters.timed_out);
-        self.add("append_log_total", &labels, counters.records);
+        for (name, count) in [
+            ("created", counters.created),
+            ("committed", counters.committed),
+            ("aborted", counters.aborted),
+            ("timeout", counters.timed_out),
+            ("append_log", counters.records),
+        ] {
+            self.add(&format!("{name}_total"), &labels, count);
+            // As dashboards call it.
+            self.add(&format!("{name}_count"), &labels, count);
+        }
         let bounds = TRANSACTION_DURATIONS_MS.iter().map(u64::to_string).chain(["overflow".to_owned()]);
         for (bound, count) in bounds.zip(counters.durations) {
             self.add(&format!("execution_latency_le_{bound}"), &labels, count);

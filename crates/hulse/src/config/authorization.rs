@@ -60,8 +60,7 @@ pub(super) fn check(values: &Values) -> Result<(), ConfigError> {
         return Err(ConfigError::RightsOfNobody);
     }
     let is_set = |key| values.text(key).is_some_and(|text| !text.is_empty());
-    let is_off = |key| values.text(key).is_some_and(|text| text.eq_ignore_ascii_case("false"));
-    match DETAILS.into_iter().find(|(key, switch)| is_set(*key) && !is_off(*key) && !is_set(*switch)) {
+    match DETAILS.into_iter().find(|(key, switch)| is_set(*key) && !values.is_off(key) && !is_set(*switch)) {
         Some((key, switch)) => Err(ConfigError::Unsaid { key, switch }),
         None => Ok(()),
     }

@@ -249,12 +249,16 @@ impl Values {
         self.by_key.insert(key, Value { text: text.trim().to_owned(), source, unset: None });
     }
 
+    /// Whether somebody has said so: a default does not count.
+    fn is_off(&self, key: &str) -> bool {
+        self.text(key).is_some_and(|text| text.eq_ignore_ascii_case("false"))
+    }
+
     fn check_protection(&self) -> Result<(), Unprotected> {
-        let is_off = |key: &str| self.text(key).is_some_and(|value| value.eq_ignore_ascii_case("false"));
         let refused = self.by_key.iter().filter(|(key, _)| !self.of.acts_on(key)).filter_map(|(key, value)| {
             // Whoever has mistyped such a key counts on it as well.
             let meant = if original::has(key) { None } else { original::nearest(key) };
-            Some((key, value, meant, protection::refusal(meant.unwrap_or(key), &value.text, is_off)?))
+            Some((key, value, meant, protection::refusal(meant.unwrap_or(key), &value.text, |key| self.is_off(key))?))
         });
         // A switch says more than its details, and they go with it.
         let Some((key, value, meant, refusal)) = refused.min_by_key(|(.., refusal)| refusal.is_detail) else {
