@@ -20,7 +20,7 @@ use tls::ServerTls;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tower::{Service, ServiceExt};
 
 use crate::body::receive;
@@ -160,7 +160,7 @@ where
         std::future::pending::<()>().await;
     }
     let response = match received {
-        Ok(_) if port.allowance.as_ref().is_some_and(|allowance| !allowance.take(Instant::now())) => {
+        Ok(_) if !port.requests.lock().allow(port.opened.elapsed(), &()) => {
             port.refusals.refused(remote.address, &"there are more requests in a second than are allowed");
             (StatusCode::TOO_MANY_REQUESTS, "Too Many Requests").into_response()
         }

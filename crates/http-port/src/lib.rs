@@ -6,7 +6,6 @@
 //! with 503 and at once: left in the queue of the system, it could not tell a busy server from a dead one.
 //! Tests: `tests` (strangers through real sockets).
 
-mod allowance;
 mod audit;
 mod body;
 mod browsers;
@@ -25,6 +24,8 @@ use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use rates::{Attempts, Rate};
 use seats::Seats;
 use tls::ServerTls;
 use tokio::net::TcpListener;
@@ -33,7 +34,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tower::Service;
 
-use crate::allowance::Allowance;
 use crate::refusals::Refusals;
 
 pub use crate::audit::Change;
@@ -105,7 +105,9 @@ const MAX_TOLD: usize = 64;
 struct Port {
     limits: Limits,
     seats: Seats,
-    allowance: Option<Allowance>,
+    /// Of all clients together, by the time since `opened`.
+    requests: Mutex<Attempts>,
+    opened: Instant,
     /// A permit for each byte of bodies.
     memory: Arc<Semaphore>,
     told: Arc<Semaphore>,
@@ -125,7 +127,8 @@ where
             by_address: limits.connections_by_address,
             waiting: None,
         }),
-        allowance: limits.requests_per_second.map(|rate| Allowance::new(rate, Instant::now())),
+        requests: Mutex::new(Attempts::new(limits.requests_per_second.map(Rate::fractional))),
+        opened: Instant::now(),
         memory: Arc::new(Semaphore::new(BODIES_BYTES.max(limits.body_bytes).min(Semaphore::MAX_PERMITS))),
         told: Arc::new(Semaphore::new(MAX_TOLD)),
         refusals: Refusals::default(),

@@ -22,6 +22,13 @@ impl Rate {
         Self::new(amount, 1)
     }
 
+    /// The whole ones of a second, at least one, in the time that they take.
+    pub fn fractional(per_second: f64) -> Self {
+        let amount = NonZeroU64::new(per_second as u64).unwrap_or(NonZeroU64::MIN);
+        let seconds = (amount.get() as f64 / per_second.abs()).min(MAX_PERIOD_SECONDS as f64);
+        Self { amount, period: Duration::from_secs_f64(seconds) }
+    }
+
     /// The same with so many more a second.
     #[must_use]
     pub fn plus(self, per_second: f64) -> Self {
@@ -81,5 +88,11 @@ mod tests {
             let rate = Rate::new(amount, period_seconds).map(|rate| (rate.amount(), rate.period().as_secs()));
             assert_eq!(rate, expected, "{amount} in {period_seconds} s");
         }
+    }
+
+    #[test]
+    fn fractions_change_the_period() {
+        let rates = [4.0, 2.5, 0.5, 0.0].map(Rate::fractional).map(|rate| (rate.amount(), rate.period().as_millis()));
+        assert_eq!(rates, [(4, 1000), (2, 800), (1, 2000), (1, 2_678_400_000)]);
     }
 }
