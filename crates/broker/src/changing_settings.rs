@@ -26,17 +26,30 @@ pub struct ChangingSettings {
 pub(crate) struct CurrentSettings {
     pub config: Arc<BrokerConfig>,
     changes: Changes,
+    limits: SharedLimits,
 }
 
 impl CurrentSettings {
-    pub(crate) fn at_start(config: &BrokerConfig) -> Self {
-        Self { config: Arc::new(config.clone()), changes: Changes::new() }
+    pub(crate) fn at_start(config: &BrokerConfig, limits: SharedLimits) -> Self {
+        Self { config: Arc::new(config.clone()), changes: Changes::new(), limits }
+    }
+
+    /// A limit whose rates stay is kept, with what is owed to it.
+    fn change(&mut self, config: Arc<BrokerConfig>, changes: Changes, shards: usize) {
+        let new = SharedLimits::new(config.rates.publish, config.rates.dispatch, shards);
+        if config.rates.publish != self.config.rates.publish {
+            self.limits.publish = new.publish;
+        }
+        if config.rates.dispatch != self.config.rates.dispatch {
+            self.limits.dispatch = new.dispatch;
+        }
+        (self.config, self.changes) = (config, changes);
     }
 }
 
 impl ChangingSettings {
     /// Leaves out what cannot be in force: keys that only other brokers know, and values that none of ours can have.
-    fn apply(&self, stored: &Changes) -> Result<CurrentSettings, String> {
+    fn apply(&self, stored: &Changes) -> Result<(Arc<BrokerConfig>, Changes), String> {
         let mut changes = stored.clone();
         changes.retain(|key, value| {
             let alone = Changes::from([(key.clone(), value.clone())]);
@@ -47,7 +60,7 @@ impl ChangingSettings {
             refusal == Some(None)
         });
         let config = (self.configure)(&changes)?;
-        Ok(CurrentSettings { config: Arc::new(config), changes })
+        Ok((Arc::new(config), changes))
     }
 }
 
@@ -84,17 +97,17 @@ impl Broker {
     async fn take_over_settings(&self) -> Result<(), BrokerError> {
         let stored = self.changed_settings().await?;
         let Some(changing) = self.inner().changing.get() else { return Ok(()) };
-        let now = changing.apply(&stored).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
-        let config = now.config.clone();
+        let (config, changes) =
+            changing.apply(&stored).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
         {
             let mut in_force = self.inner().settings.write();
-            if in_force.changes == now.changes {
+            if in_force.changes == changes {
                 return Ok(());
             }
-            tracing::info!(changes = ?now.changes, "settings changed");
-            *in_force = now;
+            tracing::info!(?changes, "settings changed");
+            in_force.change(config.clone(), changes, self.all_shards().len());
             // Under the lock: all shards end up with the same limits.
-            let shared = SharedLimits::new(config.rates.publish, config.rates.dispatch, self.all_shards().len());
+            let shared = &in_force.limits;
             self.all_shards().iter().for_each(|shard| shard.post(Command::Settings(config.clone(), shared.clone())));
         }
         self.inner().tenancy.set_limits(limits(&config));
@@ -134,5 +147,24 @@ impl Broker {
         self.inner().tenancy.change_setting(key, value).await?;
         // Who has changed it finds it so.
         self.take_over_settings().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rates::Rate;
+
+    use super::*;
+
+    #[test]
+    fn a_limit_outlasts_changes_of_other_settings() {
+        let mut config = BrokerConfig::default();
+        let mut current = CurrentSettings::at_start(&config, SharedLimits::default());
+        config.rates.publish.messages = Rate::per_second(5);
+        current.change(Arc::new(config.clone()), Changes::new(), 1);
+        let before = current.limits.publish.clone().unwrap();
+        config.rates.dispatch.messages = Rate::per_second(7);
+        current.change(Arc::new(config), Changes::new(), 1);
+        assert!(Arc::ptr_eq(&before, &current.limits.publish.unwrap()) && current.limits.dispatch.is_some());
     }
 }

@@ -187,7 +187,7 @@ impl Broker {
         let inner = Inner {
             followed: FollowedNamespaces::new(news),
             lookups: Semaphore::new(config.max_concurrent_lookups.min(Semaphore::MAX_PERMITS)),
-            settings: RwLock::new(CurrentSettings::at_start(&config)),
+            settings: RwLock::new(CurrentSettings::at_start(&config, limits)),
             changing: OnceLock::new(),
             config,
             tenancy: tenancy.clone(),

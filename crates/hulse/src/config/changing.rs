@@ -2,7 +2,7 @@
 
 use broker::Changes;
 
-use super::{ConfigError, Serving, Source, Value, Values};
+use super::{ConfigError, Serving, Source, Values};
 
 pub(crate) const CHANGING: &[&str] = &[
     "allowAutoSubscriptionCreation",
@@ -50,23 +50,17 @@ impl Serving {
     /// The same keys with some other values.
     pub(crate) fn changed(&self, changes: &Changes) -> Result<Serving, ConfigError> {
         let mut values = Values::default();
-        for (key, text) in &self.runtime {
-            let text = match changes.get(*key) {
+        for (key, text) in changes {
+            let text = match default_of(key) {
                 // To the original everything is false that is not true.
-                Some(text) if ["true", "false"].contains(&default_of(key)) => {
-                    if text.eq_ignore_ascii_case("true") {
-                        "true"
-                    } else {
-                        "false"
-                    }
-                }
-                Some(text) => text.trim(),
-                None => text,
+                "true" | "false" => &text.eq_ignore_ascii_case("true").to_string(),
+                _ => text,
             };
-            let value = Value { text: text.to_owned(), source: Source::Changed, unset: None };
-            values.by_key.insert((*key).to_owned(), value);
+            values.insert(key.clone(), text, Source::Changed);
         }
-        Serving::parse(&values)
+        let mut changed = self.clone();
+        changed.take_over(&values)?;
+        Ok(changed)
     }
 }
 
@@ -87,8 +81,12 @@ mod tests {
         let at_start = Serving::parse(&Values::default()).unwrap();
         let check = |key: &str, value: &str, expected: Result<&str, &str>| {
             let changed = at_start.changed(&Changes::from([(key.to_owned(), value.to_owned())]));
-            let text = changed.map(|keys| keys.runtime.iter().find(|(name, _)| *name == key).unwrap().1.clone());
-            assert_eq!(text.as_deref().map_err(ToString::to_string), expected.map_err(str::to_owned));
+            let configured = expected.map_err(str::to_owned).map(|text| {
+                let mut values = Values::default();
+                values.insert(key.to_owned(), text, Source::Set);
+                Serving { runtime: at_start.runtime.clone(), ..Serving::parse(&values).unwrap() }
+            });
+            assert_eq!(format!("{:?}", changed.map_err(|error| error.to_string())), format!("{configured:?}"));
         };
         check("maxTenants", "5", Ok("5"));
         check("allowAutoTopicCreation", "False", Ok("false"));
@@ -97,5 +95,12 @@ mod tests {
         let refusal =
             "maxTenants=x (changed while the broker runs) is not allowed: expected a whole number from 0 to 4294967295";
         check("maxTenants", "x", Err(refusal));
+    }
+
+    #[test]
+    fn other_keys_are_not_read_again() {
+        let mut at_start = Serving::parse(&Values::default()).unwrap();
+        at_start.runtime.iter_mut().for_each(|(_, text)| *text = "no address any more".to_owned());
+        assert_eq!(at_start.changed(&Changes::from([("maxTenants".into(), "5".into())])).unwrap().max_tenants, 5);
     }
 }

@@ -128,7 +128,6 @@ pub(crate) enum Source {
     File(PathBuf),
     Variable(String),
     Set,
-    /// Every key has this source then, also one that was not changed.
     Changed,
 }
 

@@ -143,7 +143,7 @@ macro_rules! keys {
         #[derive(Clone, Debug)]
         pub(crate) struct $table {
             $(#[doc = $meaning] pub(crate) $field: $type,)*
-            /// Each key with the text that was parsed; secrets are hidden.
+            /// Each key with the text that was parsed at the start; secrets are hidden.
             pub(crate) runtime: Vec<(&'static str, String)>,
         }
 
@@ -156,6 +156,15 @@ macro_rules! keys {
                     $($field: parse_one(values, $name, $default)?,)*
                     runtime: vec![$(($name, shown($name, text_of(values, $name, $default)).to_owned())),*],
                 })
+            }
+
+            /// Reads the keys that `values` has; the others stay. Reading one again could fail: names of hosts are resolved.
+            #[allow(dead_code, reason = "only one table changes while a process runs")]
+            pub(crate) fn take_over(&mut self, values: &$crate::config::Values) -> Result<(), $crate::config::ConfigError> {
+                $(if values.text($name).is_some() {
+                    self.$field = $crate::config::table::parse_one(values, $name, $default)?;
+                })*
+                Ok(())
             }
 
             /// Whether something in the project acts on this key.
