@@ -88,7 +88,9 @@ async fn upload(State(admin): State<Admin>, found: Found, headers: HeaderMap, bo
     let metadata = reply::body(fields.remove("metadata").unwrap_or_default())?.unwrap_or_default();
     let now = now_ms();
     let metadata = PackageMetadata { create_time: now, modification_time: now, ..metadata };
-    packages.upload(&name, metadata, body.slice_ref(content)).await?;
+    // A deletion of the namespace may overtake the upload.
+    let stays = admin.broker.check_namespace_stays(&name.namespace);
+    packages.upload(&name, metadata, body.slice_ref(content), stays).await?;
     reply::done()
 }
 

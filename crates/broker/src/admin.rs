@@ -106,6 +106,11 @@ impl Broker {
         Ok(known.map(|known| Policies { bundles: Some(known.bundles.data()), ..known.policies.clone() }))
     }
 
+    /// `NotFound` unless the namespace is there and not being deleted. A deletion that begins later finds what was stored before this call.
+    pub async fn check_namespace_stays(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        self.inner().tenancy.check_staying(namespace).await
+    }
+
     /// `None`: they are switched off.
     pub fn packages(&self) -> Option<&Packages> {
         self.config().packages.then_some(&self.inner().packages)

@@ -105,12 +105,14 @@ impl Packages {
         Ok(read.map_err(|error| failed(&error))?.first().map(|entry| entry.payload()).unwrap_or_default())
     }
 
-    /// `AlreadyExists`: a version is never replaced.
+    /// `AlreadyExists`: a version is never replaced. `confirm` is awaited when the package can be found; if it fails, the package is
+    /// taken back.
     pub async fn upload(
         &self,
         name: &PackageName,
         metadata: PackageMetadata,
         content: Bytes,
+        confirm: impl Future<Output = Result<(), BrokerError>>,
     ) -> Result<(), BrokerError> {
         let custom = [
             ("application", "pulsar".to_owned()),
@@ -131,7 +133,14 @@ impl Packages {
         };
         let error = match node {
             Ok(node) => match self.store.put(&path, node, Expected::Absent).await {
-                Ok(_) => return Ok(()),
+                Ok(_) => {
+                    let Err(refusal) = confirm.await else { return Ok(()) };
+                    // `delete_all` may have taken the node away without having seen its ledger.
+                    if self.delete_if_there(name).await? {
+                        return Err(refusal);
+                    }
+                    refusal
+                }
                 // The node may name the ledger.
                 Err(error) if error.is_outcome_unknown() => return Err(metadata_error(&path, error)),
                 Err(error) if error.is_bad_version() => {
@@ -180,13 +189,26 @@ impl Packages {
         for kind in PACKAGE_KINDS {
             for name in self.names(namespace, kind).await? {
                 for version in self.versions(namespace, kind, &name).await? {
-                    self.delete(&PackageName { kind, namespace: namespace.clone(), name: name.clone(), version })
-                        .await?;
+                    self.delete_if_there(&PackageName {
+                        kind,
+                        namespace: namespace.clone(),
+                        name: name.clone(),
+                        version,
+                    })
+                    .await?;
                 }
             }
         }
         let path = path(&[namespace.as_str()]);
         self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+    }
+
+    /// Whether it was.
+    async fn delete_if_there(&self, name: &PackageName) -> Result<bool, BrokerError> {
+        match self.delete(name).await {
+            Err(error) if error.kind == BrokerErrorKind::NotFound => Ok(false),
+            deleted => deleted.map(|()| true),
+        }
     }
 
     async fn read(&self, name: &PackageName) -> Result<(Package, Expected), BrokerError> {

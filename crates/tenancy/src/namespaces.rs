@@ -94,6 +94,12 @@ impl Tenancy {
         Ok(Some(namespace))
     }
 
+    /// `NotFound` unless it is there and not being deleted. Asks the store itself: what is remembered lags behind other brokers.
+    pub async fn check_staying(&self, name: &NamespaceName) -> Result<(), BrokerError> {
+        let found = self.read::<Policies>(&policies_path(name)).await?;
+        found.filter(|(policies, _)| !policies.deleted).map(drop).ok_or_else(|| not_found("namespace", name.as_str()))
+    }
+
     /// With the authoritative boundaries; written on first use from the namespace's policies.
     async fn local_policies(
         &self,

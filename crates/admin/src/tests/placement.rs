@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use broker::BrokerConfig;
+use broker::door::{BrokerErrorKind, PackageName};
 use metadata::{Expected, MetadataStore};
 
 use super::stage::{on_stage, on_two_stages};
@@ -117,4 +118,34 @@ fn packages_stay_until_they_or_their_namespaces_are_deleted() {
         stage.check(&table.replace("{p}", all).replace("{n}", NAMESPACE)).await;
         assert!(stage.store.children("/ledgers/00/0000").await.unwrap().is_empty());
     });
+}
+
+#[test]
+fn an_upload_that_a_deletion_overtakes_leaves_nothing() {
+    for overtaken in ["by the mark", "before the node", "after the node", "by the last sweep"] {
+        on_stage(BrokerConfig { packages: true, ..BrokerConfig::default() }, Settings::default(), async |stage| {
+            stage.check(&format!("PUT {NAMESPACE} => 204")).await;
+            let (broker, namespace) = (&stage.admin.broker, "public/n".parse().unwrap());
+            let name = PackageName { kind: "sink", namespace, name: "s".into(), version: "1".into() };
+            if ["before the node", "by the last sweep"].contains(&overtaken) {
+                broker.delete_namespace(&name.namespace).await.unwrap();
+            }
+            let confirm = async {
+                let marked = r#"{"deleted":true}"#.into();
+                match overtaken {
+                    "by the mark" => {
+                        _ = stage.store.put("/admin/policies/public/n", marked, Expected::Any).await.unwrap()
+                    }
+                    "after the node" => broker.delete_namespace(&name.namespace).await.unwrap(),
+                    "by the last sweep" => stage.store.delete_recursive("/packages").await.unwrap(),
+                    _ => {}
+                }
+                broker.check_namespace_stays(&name.namespace).await
+            };
+            let packages = broker.packages().unwrap();
+            let refusal = packages.upload(&name, Default::default(), "x".into(), confirm).await.unwrap_err();
+            assert_eq!([refusal.kind, packages.find(&name).await.unwrap_err().kind], [BrokerErrorKind::NotFound; 2]);
+            assert!(stage.store.children("/ledgers/00/0000").await.unwrap().is_empty(), "{overtaken}");
+        });
+    }
 }
