@@ -16,7 +16,7 @@ use crate::reply::{self, Answer, Refusal};
 use crate::rights::{Routes, any, get, post};
 
 pub(crate) fn routes() -> Routes {
-    let mut router = Routes::new().nest("/admin/v2/resource-quotas", resource_quotas());
+    let mut router = Routes::new();
     for (path, what) in STATISTICS {
         router = router.route(&format!("/admin/v2/{path}"), get(Right::SuperUser, missing(what)));
     }
@@ -89,23 +89,3 @@ const STATISTICS: [(&str, &str); 7] = [
     ("proxy-stats/stats", "statistics of WebSockets are"),
     ("proxy-stats/{domain}/{tenant}/{namespace}/{topic}/stats", "statistics of WebSockets are"),
 ];
-
-fn resource_quotas() -> Routes {
-    use Right::SuperUser;
-    let not_yet = missing("resource quotas, which steer load balancing, are");
-    Routes::new().route("/", get(SuperUser, default_quota).post(SuperUser, not_yet)).route(
-        "/{tenant}/{namespace}/{bundle}",
-        get(SuperUser, default_quota).post(SuperUser, not_yet).delete(SuperUser, not_yet),
-    )
-}
-
-async fn default_quota() -> Answer {
-    reply::json(json!({
-        "msgRateIn": 40.0,
-        "msgRateOut": 120.0,
-        "bandwidthIn": 100_000.0,
-        "bandwidthOut": 300_000.0,
-        "memory": 80.0,
-        "dynamic": true,
-    }))
-}

@@ -29,6 +29,7 @@ mod producing;
 mod reply;
 mod request;
 mod resource_groups;
+mod resource_quotas;
 mod rights;
 mod schemas;
 mod sockets;
@@ -201,6 +202,7 @@ fn routes() -> Routes {
         .nest("/topics", producing::routes())
         .nest("/lookup", lookup::routes())
         .nest("/admin/v2/resourcegroups", resource_groups::routes())
+        .nest("/admin/v2/resource-quotas", resource_quotas::routes())
         .nest(transactions::ROOT, transactions::routes())
         .nest("/ws", sockets::routes())
         .merge(absent::routes())

@@ -9,7 +9,9 @@ use broker_types::{
 use ledger::Chain;
 use managed_ledger::Position;
 use packages::Packages;
-use policies::{ClusterData, LeaderBroker, PartitionedTopicMetadata, Policies, ResourceGroup, TenantInfo};
+use policies::{
+    ClusterData, LeaderBroker, PartitionedTopicMetadata, Policies, ResourceGroup, ResourceQuota, TenantInfo,
+};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use tenancy::{BookieInfo, BookieRacks};
 use topics::stats::{MetricsDetail, ShardMetrics, StatsDetail, TopicInternalStats, TopicStats};
@@ -70,6 +72,20 @@ impl Broker {
     /// `NotFound`; `PreconditionFailed` while a namespace is in it.
     pub async fn delete_resource_group(&self, group: &str) -> Result<(), BrokerError> {
         self.inner().tenancy.delete_resource_group(group).await
+    }
+
+    /// The one that holds for a bundle, or (`None`) for all without their own.
+    pub async fn resource_quota(&self, bundle: Option<&Bundle>) -> Result<ResourceQuota, BrokerError> {
+        self.inner().tenancy.resource_quota(bundle).await
+    }
+
+    /// Without a quota it is removed.
+    pub async fn set_resource_quota(
+        &self,
+        bundle: Option<&Bundle>,
+        quota: Option<ResourceQuota>,
+    ) -> Result<(), BrokerError> {
+        self.inner().tenancy.set_resource_quota(bundle, quota).await
     }
 
     pub async fn tenants(&self) -> Result<Vec<String>, BrokerError> {
@@ -310,13 +326,16 @@ impl Broker {
         Ok(())
     }
 
-    /// A bundle by its range, unless another broker has it.
+    /// A bundle by its range. `NotFound` without the namespace; `InvalidArgument` for a range that is no bundle.
+    pub async fn bundle(&self, namespace: &NamespaceName, range: &str) -> Result<Bundle, BrokerError> {
+        let found = self.known_namespace(namespace).await?.bundles.named(namespace.as_str(), range);
+        found
+            .ok_or_else(|| BrokerError::new(BrokerErrorKind::InvalidArgument, format!("Invalid bundle range: {range}")))
+    }
+
+    /// The same, unless another broker has it.
     pub(crate) async fn own_bundle(&self, namespace: &NamespaceName, range: &str) -> Result<Bundle, BrokerError> {
-        let known = self.known_namespace(namespace).await?;
-        let Some(bundle) = known.bundles.named(namespace.as_str(), range) else {
-            let message = format!("Invalid bundle range: {range}");
-            return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
-        };
+        let bundle = self.bundle(namespace, range).await?;
         match self.inner().ownership.other_owner(&bundle).await? {
             Some(other) => {
                 let message = format!("bundle {bundle} is served by another broker");

@@ -12,8 +12,8 @@ pub use crate::subscriptions::ResetTo;
 pub use crate::topic_list::{TopicListChange, TopicPattern, TopicWatcher};
 pub use crate::transactions::{ActiveTransaction, CoordinatorError, CoordinatorStats, coordinators_topic};
 pub use broker_types::{
-    BrokerError, BrokerErrorKind, REST_PRODUCER, Schema, SchemaCompatibility, SchemaPlace, SchemaType, SchemaVersion,
-    WebAddress, is_coordinator, is_system, iso as iso_time, since_start,
+    BrokerError, BrokerErrorKind, Bundle, REST_PRODUCER, Schema, SchemaCompatibility, SchemaPlace, SchemaType,
+    SchemaVersion, WebAddress, is_coordinator, is_system, iso as iso_time, since_start,
 };
 pub use client::{ClientOptions, Credentials};
 pub use ledger::Chain;
@@ -24,7 +24,7 @@ pub use policies::{
     AUTH_POLICIES, AutoSubscriptionCreationOverride, AutoTopicCreationOverride, BacklogPolicy, BacklogQuota,
     BacklogQuotas, BookieAffinity, BundlesData, ClusterData, DispatchRate, Effective, Grants, InactiveTopicDeleteMode,
     InactiveTopicPolicies, IsolationPolicies, LeaderBroker, PartitionedTopicMetadata, PersistencePolicies, Policies,
-    PublishRate, ResourceGroup, RetentionPolicies, Scope, SubscribeRate, TenantInfo, TopicPolicies,
+    PublishRate, ResourceGroup, ResourceQuota, RetentionPolicies, Scope, SubscribeRate, TenantInfo, TopicPolicies,
 };
 pub use pulsar_proto::{Domain, NamespaceName, TopicName};
 pub use tenancy::{BookieInfo, BookieRacks};

@@ -11,6 +11,7 @@ mod grants;
 mod placement;
 pub mod rates;
 mod resource_group;
+mod resource_quota;
 pub mod stored;
 pub mod topic;
 mod unknown;
@@ -20,6 +21,7 @@ pub use grants::{AUTH_POLICIES, ByRole, Grants};
 pub use placement::{BookieAffinity, FailureDomain, IsolationPolicies, IsolationPolicy, LocalPolicies, UnloadScope};
 pub use rates::{DispatchRate, PublishRate, SubscribeRate};
 pub use resource_group::ResourceGroup;
+pub use resource_quota::ResourceQuota;
 pub use stored::{
     AutoSubscriptionCreationOverride, AutoTopicCreationOverride, BacklogPolicy, BacklogQuota, BacklogQuotas,
     BundlesData, ClusterData, InactiveTopicDeleteMode, InactiveTopicPolicies, LeaderBroker, PartitionedTopicMetadata,

@@ -10,6 +10,7 @@ mod ownership;
 mod placement;
 mod racks;
 mod resource_groups;
+mod resource_quotas;
 mod settings;
 mod stored_info;
 mod topics;

@@ -428,6 +428,7 @@ impl Tenancy {
         for path in [
             format!("/admin/partitioned-topics/{}", namespace.as_str()),
             format!("/managed-ledgers/{}", namespace.as_str()),
+            format!("{}/{namespace}", crate::resource_quotas::QUOTAS),
             local_path(namespace),
             path,
         ] {

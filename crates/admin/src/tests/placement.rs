@@ -149,3 +149,31 @@ fn an_upload_that_a_deletion_overtakes_leaves_nothing() {
         });
     }
 }
+
+#[test]
+fn a_bundle_has_its_own_resource_quota_or_the_default() {
+    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+        let table = r#"
+            GET {q} => 200 {"msgRateIn":40.0,"msgRateOut":120.0,"bandwidthIn":100000.0,"bandwidthOut":300000.0,"memory":80.0,"dynamic":true}
+            GET {b} => 404 reason: Namespace does not exist
+            PUT {n} => 204
+            POST {q} => 400
+            POST {q} {"msgRateIn":1,"dynamic":false} => 204
+            GET {b} => 200 {"msgRateIn":1.0,"msgRateOut":0.0,"bandwidthIn":0.0,"bandwidthOut":0.0,"memory":0.0,"dynamic":false}
+            POST {q}/public/n/0x0_0x1 {} => 412
+            POST {b} {"msgRateIn":2} => 204
+            GET {b} => 200 {"msgRateIn":2.0,*
+            DELETE {b} => 204
+            DELETE {b} => 204
+            GET {b} => 200 {"msgRateIn":1.0,*
+            POST {b} {"msgRateIn":3} => 204
+        "#;
+        let table = table.replace("{b}", "{q}/public/n/0x00000000_0x40000000").replace("{n}", NAMESPACE);
+        stage.check(&table.replace("{q}", "/admin/v2/resource-quotas")).await;
+        // Where brokers of the original look for it.
+        let node = "/loadbalance/resource-quota/public/n/0x00000000_0x40000000";
+        assert!(stage.store.get(node).await.unwrap().is_some());
+        stage.check(&format!("DELETE {NAMESPACE} => 204")).await;
+        assert!(stage.store.get(node).await.unwrap().is_none());
+    });
+}

@@ -159,7 +159,6 @@ fn what_is_not_there() {
             PUT /admin/v3/sinks/public/default/s => 409
             GET /admin/v3/packages/function/public/default => 503 reason: Package Management Service is not enabled in the broker.
             GET /admin/v3/transactions/coordinators => 503 reason: This Broker is not configured with transactionCoordinatorEnabled=true.
-            GET /admin/v2/resource-quotas => 200 {"bandwidthIn":100000.0,"bandwidthOut":300000.0,"dynamic":true,"memory":80.0,"msgRateIn":40.0,"msgRateOut":120.0}
             GET /admin/v2/brokers/backlog-quota-check => 204
             GET /admin/v2/broker-stats/load-report => 204
             GET /admin/v2/persistent/public/none => 404 reason: Namespace does not exist
