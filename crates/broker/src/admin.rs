@@ -10,7 +10,7 @@ use ledger::Chain;
 use managed_ledger::Position;
 use packages::Packages;
 use policies::{
-    ClusterData, LeaderBroker, PartitionedTopicMetadata, Policies, ResourceGroup, ResourceQuota, TenantInfo,
+    ClusterData, Effective, LeaderBroker, PartitionedTopicMetadata, Policies, ResourceGroup, ResourceQuota, TenantInfo,
 };
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use tenancy::{BookieInfo, BookieRacks};
@@ -188,6 +188,12 @@ impl Broker {
         let mut names: Vec<String> = topics.iter().map(ToString::to_string).collect();
         names.sort_unstable();
         Ok(names)
+    }
+
+    /// What would be in force for a topic without any policies of its own.
+    pub async fn inherited_policies(&self, topic: &TopicName) -> Result<Effective, BrokerError> {
+        let policies = self.namespace_of(topic).await?.in_force(&self.settings().policies());
+        Ok(if is_system(topic) { policies.of_system_topic() } else { policies })
     }
 
     /// Whether there is a topic of that name: partitioned, or with something stored.

@@ -36,6 +36,7 @@ fn each_policy_is_set_read_and_removed() {
             POST {t}/maxProducers 3 => 204
             GET {t}/maxProducers => 200 3
             GET {t}/maxProducers?isGlobal=true => 200
+            GET {t}/maxProducers?isGlobal=true&applied=true => 200 0
             POST {t}/maxProducers?isGlobal=true 7 => 204
             GET {t}/maxProducers?isGlobal=true => 200 7
             GET {t}/maxProducers => 200 3

@@ -28,7 +28,7 @@ pub(super) fn routes() -> Routes {
 async fn read(State(admin): State<Admin>, OwnTopic(topic): OwnTopic, Asked(query): Asked<Query>) -> Answer {
     let own = own(&admin, &topic, query.scope()).await?.remove(FIELD).unwrap_or_else(|| json!({}));
     if query.applied() && own.as_object().is_none_or(Map::is_empty) {
-        let policies = admin.broker.effective_policies(&topic).await?;
+        let policies = admin.broker.inherited_policies(&topic).await?;
         return reply::json(
             json!({ "destination_storage": policies.backlog_size, "message_age": policies.backlog_age }),
         );

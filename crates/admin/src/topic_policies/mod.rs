@@ -51,7 +51,7 @@ impl Query {
         if self.is_global == Some(true) { Scope::Global } else { Scope::Local }
     }
 
-    /// Whether what the namespace or the broker says is asked for, too.
+    /// Whether what the namespace or the broker says is asked for, too. As in the original, the other scope is not looked at.
     fn applied(&self) -> bool {
         self.applied == Some(true)
     }
@@ -135,7 +135,7 @@ async fn read(
         return reply::json(value);
     }
     match (policy.applied, policy.unset) {
-        (Some(applied), _) if query.applied() => reply::json(applied(&*admin.broker.effective_policies(&topic).await?)),
+        (Some(applied), _) if query.applied() => reply::json(applied(&admin.broker.inherited_policies(&topic).await?)),
         (_, Unset::Nothing) => reply::nothing(),
         (_, Unset::NoContent) => reply::done(),
         (_, Unset::False) => reply::json(false),
