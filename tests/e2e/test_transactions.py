@@ -25,7 +25,8 @@ def test_a_folder_with_transactions_in_their_first_format_opens_whole(java, conf
     with tarfile.open(languages.HERE / "golden" / "transactions-1.tar.gz") as archive:
         archive.extractall(tmp_path / "data0")
     server = configured()
-    assert server.get("/admin/v3/transactions/transactionBufferStats/public/default/golden")["ongoingTxnSize"] == 1
+    buffer = server.get("/admin/v3/transactions/transactionBufferStats/public/default/golden")
+    assert buffer["ongoingTxnSize"] == 1 and buffer["recoverStartTime"] > 0 and buffer["recoverEndTime"] > 0
     transactions.play(java, server, "take-over", topic="golden", coordinator=0, sequence=1)
 
 

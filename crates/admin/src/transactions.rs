@@ -279,6 +279,10 @@ async fn buffer(Enabled(admin): Enabled, ServedTopic(topic): ServedTopic, Asked(
         "maxReadPosition": stats.last_readable.to_string(),
         "ongoingTxnSize": stats.counts.open,
         "totalAbortedTransactions": stats.counts.aborted,
+        "recoverStartTime": stats.recovered_ms.0,
+        "recoverEndTime": stats.recovered_ms.1,
+        // Never.
+        "lastSnapshotTimestamps": 0,
     });
     query.with_low_watermarks(shown, &stats.over_below)
 }

@@ -12,6 +12,8 @@ use super::TopicInternalStats;
 #[derive(Clone, Debug)]
 pub struct BufferStats {
     pub last_readable: Position,
+    /// When the topic was opened, and when it knew its open transactions, in Unix milliseconds.
+    pub recovered_ms: (u64, u64),
     pub counts: TransactionCounts,
     /// By coordinator: every transaction with a smaller sequence is over everywhere.
     pub over_below: BTreeMap<u64, u64>,

@@ -29,6 +29,8 @@ pub(super) struct Followers {
     pub compaction: Box<Compaction>,
     /// `None`: nobody has come upon any since the topic was opened.
     pub transactions: Option<Box<Transactions>>,
+    /// When the search for open transactions began and ended, in Unix milliseconds; 0: not yet.
+    pub recovered_ms: (u64, u64),
     /// Of the coordinators of this broker, as last told.
     pub oldest_transactions: Option<Arc<[TxnId]>>,
 }

@@ -163,10 +163,12 @@ pub(crate) fn position_of(place: transactions::Position) -> Position {
 impl Topic {
     /// The topic has been opened.
     pub(in crate::topic) fn open_transactions(&mut self, turn: &mut Turn<'_>) {
+        self.followers.recovered_ms = (turn.now.unix_ms, turn.now.unix_ms);
         let Some((ledger, entry)) = self.ledger.property(OPEN_FROM).and_then(|text| text.split_once(':')) else {
             return;
         };
         let (Ok(ledger), Ok(entry)) = (ledger.parse(), entry.parse()) else { return };
+        self.followers.recovered_ms.1 = 0;
         let from = Position::new(ledger, entry).min(self.ledger.last_confirmed().next_entry());
         self.know_transactions_from(from).noted = Some((from, turn.now.monotonic_ms));
         self.dirty = true;
@@ -207,6 +209,9 @@ impl Topic {
             return;
         }
         known.buffer.caught_up();
+        if self.followers.recovered_ms.1 == 0 {
+            self.followers.recovered_ms.1 = turn.now.unix_ms;
+        }
         known.buffer.trimmed(self.ledger.start().ledger.0);
         let asking = std::mem::take(&mut known.asking);
         // Now: an answer may have the log read anew, and half-way everything looks open.
@@ -358,6 +363,7 @@ impl Topic {
         let buffer = self.followers.transactions.as_ref().map_or(&none, |known| &known.buffer);
         drop(reply.send(Ok(BufferStats {
             last_readable: self.last_readable(),
+            recovered_ms: self.followers.recovered_ms,
             counts: self.transaction_counts().unwrap_or_default(),
             over_below: buffer.over_below().clone(),
             first_message: buffer.open().find(|(id, _)| Some(*id) == about).map(|(_, first)| position_of(first)),
