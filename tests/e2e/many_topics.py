@@ -2,7 +2,9 @@
 
 import argparse
 import concurrent.futures
+import itertools
 import pathlib
+import statistics
 import tempfile
 import time
 import urllib.request
@@ -34,30 +36,50 @@ def open_topics(server, count):
     return connection
 
 
-def fetch(server, path):
+def fetch(web, path):
     """Milliseconds and bytes."""
     begin = time.monotonic()
-    with urllib.request.urlopen(server.web + path, timeout=ANSWER_SECONDS) as answer:
+    with urllib.request.urlopen(web + path, timeout=ANSWER_SECONDS) as answer:
         size = sum(map(len, iter(lambda: answer.read(1 << 20), b"")))
     return 1000 * (time.monotonic() - begin), size
+
+
+def peak_mb(server):
+    """The most resident memory since the last call."""
+    process = pathlib.Path(f"/proc/{server.process.pid}")
+    peak = int((process / "status").read_text().split("VmHWM:")[1].split()[0]) / 1024
+    (process / "clear_refs").write_text("5")
+    return peak
+
+
+def rest():
+    time.sleep(3)
+    return 3000, 0
 
 
 def main():
     options = argparse.ArgumentParser(description=__doc__)
     options.add_argument("--topics", type=int, default=100_000)
     topics = options.parse_args().topics
-    with tempfile.TemporaryDirectory() as folder, concurrent.futures.ThreadPoolExecutor(1) as pool:
+    with tempfile.TemporaryDirectory() as folder, concurrent.futures.ProcessPoolExecutor(1) as pool:
         server = Server(pathlib.Path(folder) / "data", settings={"keepAliveIntervalSeconds": 3600}).start()
         try:
             connection = open_topics(server, topics)
             assert len(server.get(PAGES[1])) == topics
-            print("| page | ms | MB | longest wait for the statistics of one topic meanwhile, ms |\n|--|--|--|--|")
-            for path in PAGES:
-                page, waits = pool.submit(fetch, server, path), [0]
-                while concurrent.futures.wait([page], timeout=0.02).not_done:
-                    waits.append(fetch(server, ONE)[0])
+            print("| page | ms | MB | more memory, MB | meanwhile, median and longest in ms: statistics of one topic | a publish |\n|--|--|--|--|--|--|")
+            sequences = itertools.count()
+            for path in [None, *PAGES]:
+                peak_mb(server)
+                before, waits, publishes = server.rss_mb(), [], []
+                page = pool.submit(fetch, server.web, path) if path else pool.submit(rest)
+                while not waits or concurrent.futures.wait([page], timeout=0.005).not_done:
+                    waits.append(fetch(server.web, ONE)[0])
+                    begin, sequence = time.monotonic(), next(sequences)
+                    assert wire.send(connection, b"x", sequence % min(topics, 8), sequence)[0] == wire.SEND_RECEIPT
+                    publishes.append(1000 * (time.monotonic() - begin))
                 took, size = page.result()
-                print(f"| `{path}` | {took:.0f} | {size / 1e6:.1f} | {max(waits):.0f} |", flush=True)
+                others = " | ".join(f"{statistics.median(times):.1f}, {max(times):.1f}" for times in (waits, publishes))
+                print(f"| `{path or 'none'}` | {took:.0f} | {size / 1e6:.1f} | {peak_mb(server) - before:.0f} | {others} |", flush=True)
             connection.close()
         finally:
             server.kill9()

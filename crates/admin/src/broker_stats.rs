@@ -8,10 +8,11 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
 use broker::Broker;
-use broker::door::TopicName;
-use broker::stats::{ConsumerStats, PublisherStats, SubscriptionStats, TopicInternalStats, TopicStats};
+use broker::door::{Portion, TopicGroup};
+use broker::stats::{ConsumerStats, PublisherStats, SubscriptionStats, TopicLoad};
 use bytes::Bytes;
-use serde_json::{Value, json};
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::json;
 
 use crate::reply::{self, Answer};
 use crate::rights::{Routes, get};
@@ -26,148 +27,184 @@ pub(crate) fn routes() -> Routes {
         .route("/load-report", get(Right::SuperUser, nothing))
 }
 
-/// Namespace, bundle and domain of a topic: the objects it lies in.
-type Place = (String, String, &'static str);
-
-/// How far the text has come: one topic is asked for at a time, and no more is held than its text.
-struct Writing {
-    broker: Broker,
-    topics: VecDeque<(Place, TopicName)>,
-    last: Option<Place>,
-    ended: bool,
-}
-
+/// No more is held than a key for each topic and the text of one portion.
 async fn topics(State(admin): State<Admin>) -> Answer {
-    let mut places: BTreeMap<(Place, String), TopicName> = BTreeMap::new();
-    for metrics in admin.broker.topic_metrics(Default::default()).await.topics {
-        let Ok(topic) = TopicName::parse(&metrics.topic) else { continue };
-        let domain = if topic.is_persistent() { "persistent" } else { "non-persistent" };
-        let bundle = admin.broker.bundle_of(&topic).await?;
-        places.insert(((topic.namespace_str().to_owned(), bundle, domain), metrics.topic), topic);
-    }
-    let topics = places.into_iter().map(|((place, _), topic)| (place, topic)).collect();
-    let writing = Writing { broker: admin.broker.clone(), topics, last: None, ended: false };
-    let pieces = futures_util::stream::unfold(writing, |mut writing| async {
-        let piece = writing.next_piece().await?;
-        Some((Ok::<Bytes, std::convert::Infallible>(piece), writing))
-    });
+    let groups = admin.broker.open_topics_in_groups().await?.into_iter();
+    let portions = groups.flat_map(|(group, portions)| std::iter::repeat(group).zip(portions)).collect();
+    let writing = Writing { broker: admin.broker.clone(), portions, last: None, ended: false };
+    let pieces =
+        futures_util::stream::unfold(writing, |mut writing| async { Some((writing.next_piece().await?, writing)) });
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(pieces)).into_response())
 }
 
+/// How far the text has come.
+struct Writing {
+    broker: Broker,
+    portions: VecDeque<(TopicGroup, Portion)>,
+    /// Of the last topic that was written.
+    last: Option<TopicGroup>,
+    ended: bool,
+}
+
 impl Writing {
-    async fn next_piece(&mut self) -> Option<Bytes> {
-        while let Some((place, topic)) = self.topics.pop_front() {
-            let stats = self.broker.topic_stats(&topic).await;
-            let internal = self.broker.topic_internal_stats(&topic).await;
-            // What was closed or deleted meanwhile is not there any more.
-            let (Ok(stats), Ok(internal)) = (stats, internal) else { continue };
-            let mut text = self.passage_to(&place);
-            text.push_str(&format!("{}:{}", json!(topic.as_str()), one_topic(&stats, &internal)));
-            self.last = Some(place);
-            return Some(text.into());
+    async fn next_piece(&mut self) -> Option<serde_json::Result<Bytes>> {
+        if let Some((group, portion)) = self.portions.pop_front() {
+            let loads = self.broker.loads_of(portion).await;
+            return Some(self.text_of(&group, &loads));
         }
-        if self.ended {
-            return None;
-        }
-        self.ended = true;
-        Some(Bytes::from_static(if self.last.is_some() { b"}}}}" } else { b"{}" }))
+        let end = Bytes::from_static(if self.last.is_some() { b"}}}}" } else { b"{}" });
+        (!std::mem::replace(&mut self.ended, true)).then_some(Ok(end))
     }
 
-    /// Leaves the objects that the next topic is not in, and enters those it is.
-    fn passage_to(&self, place: &Place) -> String {
-        let (namespace, bundle, domain) = (json!(place.0), json!(place.1), json!(place.2));
+    fn text_of(&mut self, group: &TopicGroup, loads: &[TopicLoad]) -> serde_json::Result<Bytes> {
+        let mut text = Vec::new();
+        for load in loads {
+            if self.last.as_ref() == Some(group) {
+                text.push(b',');
+            } else {
+                text.extend(self.passage_to(group).bytes());
+                self.last = Some(group.clone());
+            }
+            serde_json::to_writer(&mut text, load.topic.as_str())?;
+            text.push(b':');
+            serde_json::to_writer(&mut text, &Topic(load))?;
+        }
+        Ok(text.into())
+    }
+
+    /// Leaves the objects that another group is not in, and enters those it is.
+    fn passage_to(&self, group: &TopicGroup) -> String {
+        let (namespace, bundle, domain) = (json!(group.namespace), json!(group.bundle), json!(group.domain));
         match &self.last {
             None => format!("{{{namespace}:{{{bundle}:{{{domain}:{{"),
-            Some(last) if last == place => ",".to_owned(),
-            Some(last) if (&last.0, &last.1) == (&place.0, &place.1) => format!("}},{domain}:{{"),
-            Some(last) if last.0 == place.0 => format!("}}}},{bundle}:{{{domain}:{{"),
-            Some(_) => format!("}}}}}},{namespace}:{{{bundle}:{{{domain}:{{"),
+            Some(last) if last.namespace != group.namespace => format!("}}}}}},{namespace}:{{{bundle}:{{{domain}:{{"),
+            Some(last) if last.bundle != group.bundle => format!("}}}},{bundle}:{{{domain}:{{"),
+            Some(_) => format!("}},{domain}:{{"),
         }
     }
 }
 
-fn one_topic(stats: &TopicStats, internal: &TopicInternalStats) -> Value {
-    let subscriptions: serde_json::Map<String, Value> =
-        stats.subscriptions.iter().map(|(name, one)| (name.clone(), subscription(one, name, internal))).collect();
-    json!({
-        "publishers": stats.publishers.iter().map(publisher).collect::<Vec<Value>>(),
-        "replication": {},
-        "subscriptions": subscriptions,
-        "producerCount": stats.publishers.len(),
-        "averageMsgSize": stats.average_msg_size,
-        "msgRateIn": stats.msg_rate_in,
-        "msgRateOut": stats.msg_rate_out,
-        "msgInCount": stats.msg_in_counter,
-        "bytesInCount": stats.bytes_in_counter,
-        "msgOutCount": stats.msg_out_counter,
-        "bytesOutCount": stats.bytes_out_counter,
-        "msgThroughputIn": stats.msg_throughput_in,
-        "msgThroughputOut": stats.msg_throughput_out,
-        "storageSize": stats.storage_size,
-        "backlogSize": stats.backlog_size,
-        "pendingAddEntriesCount": internal.pending_add_entries_count,
-        "filteredEntriesCount": 0,
-    })
+struct Topic<'a>(&'a TopicLoad);
+struct Publisher<'a>(&'a PublisherStats);
+/// With the entries that it has not acknowledged.
+struct Subscription<'a>(&'a SubscriptionStats, u64);
+/// With the type of its subscription.
+struct Consumer<'a>(&'a ConsumerStats, &'a str);
+
+/// Writes them at once: `json!` would allocate for each.
+macro_rules! members {
+    ($object:ident, { $($name:literal: $value:expr,)* }) => {
+        $($object.serialize_entry($name, &$value)?;)*
+    };
 }
 
-fn publisher(stats: &PublisherStats) -> Value {
-    json!({
-        "msgRateIn": stats.msg_rate_in,
-        "msgThroughputIn": stats.msg_throughput_in,
-        "averageMsgSize": stats.average_msg_size,
-        "address": stats.address,
-        "producerId": stats.producer_id,
-        "producerName": stats.producer_name,
-        "connectedSince": stats.connected_since,
-        "clientVersion": stats.client_version,
-        "metadata": stats.metadata,
-    })
-}
-
-fn subscription(stats: &SubscriptionStats, name: &str, internal: &TopicInternalStats) -> Value {
-    let cursor = internal.cursors.get(name).cloned().unwrap_or_default();
-    let mut shown = json!({
-        "consumers": stats.consumers.iter().map(|one| consumer(one, &stats.sub_type)).collect::<Vec<Value>>(),
-        "msgBacklog": stats.msg_backlog,
-        "msgRateExpired": stats.msg_rate_expired,
-        "msgRateOut": stats.msg_rate_out,
-        "messageAckRate": stats.message_ack_rate,
-        "msgThroughputOut": stats.msg_throughput_out,
-        "msgRateRedeliver": stats.msg_rate_redeliver,
-        "numberOfEntriesSinceFirstNotAckedMessage": cursor.number_of_entries_since_first_not_acked_message,
-        "totalNonContiguousDeletedMessagesRange": stats.non_contiguous_deleted_messages_ranges,
-        "type": stats.sub_type,
-        "filterProcessedMsgCount": 0,
-        "filterAcceptedMsgCount": 0,
-        "filterRejectedMsgCount": 0,
-        "filterRescheduledMsgCount": 0,
-    });
-    if is_shared(&stats.sub_type) {
-        shown["blockedSubscriptionOnUnackedMsgs"] = json!(stats.blocked_subscription_on_unacked_msgs);
-        shown["unackedMessages"] = json!(stats.unacked_messages);
+impl Serialize for Topic<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let TopicLoad { stats, pending_adds, unacked_entries, .. } = self.0;
+        let subscriptions: BTreeMap<_, _> = stats
+            .subscriptions
+            .iter()
+            .zip(unacked_entries)
+            .map(|((name, one), unacked)| (name, Subscription(one, *unacked)))
+            .collect();
+        let mut object = to.serialize_map(None)?;
+        members!(object, {
+            "publishers": stats.publishers.iter().map(Publisher).collect::<Vec<_>>(),
+            "replication": json!({}),
+            "subscriptions": subscriptions,
+            "producerCount": stats.publishers.len(),
+            "averageMsgSize": stats.average_msg_size,
+            "msgRateIn": stats.msg_rate_in,
+            "msgRateOut": stats.msg_rate_out,
+            "msgInCount": stats.msg_in_counter,
+            "bytesInCount": stats.bytes_in_counter,
+            "msgOutCount": stats.msg_out_counter,
+            "bytesOutCount": stats.bytes_out_counter,
+            "msgThroughputIn": stats.msg_throughput_in,
+            "msgThroughputOut": stats.msg_throughput_out,
+            "storageSize": stats.storage_size,
+            "backlogSize": stats.backlog_size,
+            "pendingAddEntriesCount": pending_adds,
+            "filteredEntriesCount": 0,
+        });
+        object.end()
     }
-    shown
 }
 
-fn consumer(stats: &ConsumerStats, sub_type: &str) -> Value {
-    let mut shown = json!({
-        "address": stats.address,
-        "consumerName": stats.consumer_name,
-        "availablePermits": stats.available_permits,
-        "connectedSince": stats.connected_since,
-        "msgRateOut": stats.msg_rate_out,
-        "msgThroughputOut": stats.msg_throughput_out,
-        "msgRateRedeliver": stats.msg_rate_redeliver,
-        "avgMessagesPerEntry": stats.avg_messages_per_entry,
-        "messageAckRate": stats.message_ack_rate,
-        "clientVersion": stats.client_version,
-        "metadata": stats.metadata,
-    });
-    if is_shared(sub_type) {
-        shown["unackedMessages"] = json!(stats.unacked_messages);
-        shown["blockedConsumerOnUnackedMsgs"] = json!(stats.blocked_consumer_on_unacked_msgs);
+impl Serialize for Publisher<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let Self(stats) = self;
+        let mut object = to.serialize_map(None)?;
+        members!(object, {
+            "msgRateIn": stats.msg_rate_in,
+            "msgThroughputIn": stats.msg_throughput_in,
+            "averageMsgSize": stats.average_msg_size,
+            "address": stats.address,
+            "producerId": stats.producer_id,
+            "producerName": stats.producer_name,
+            "connectedSince": stats.connected_since,
+            "clientVersion": stats.client_version,
+            "metadata": stats.metadata,
+        });
+        object.end()
     }
-    shown
+}
+
+impl Serialize for Subscription<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let Self(stats, unacked_entries) = self;
+        let mut object = to.serialize_map(None)?;
+        members!(object, {
+            "consumers": stats.consumers.iter().map(|one| Consumer(one, &stats.sub_type)).collect::<Vec<_>>(),
+            "msgBacklog": stats.msg_backlog,
+            "msgRateExpired": stats.msg_rate_expired,
+            "msgRateOut": stats.msg_rate_out,
+            "messageAckRate": stats.message_ack_rate,
+            "msgThroughputOut": stats.msg_throughput_out,
+            "msgRateRedeliver": stats.msg_rate_redeliver,
+            "numberOfEntriesSinceFirstNotAckedMessage": unacked_entries,
+            "totalNonContiguousDeletedMessagesRange": stats.non_contiguous_deleted_messages_ranges,
+            "type": stats.sub_type,
+            "filterProcessedMsgCount": 0,
+            "filterAcceptedMsgCount": 0,
+            "filterRejectedMsgCount": 0,
+            "filterRescheduledMsgCount": 0,
+        });
+        if is_shared(&stats.sub_type) {
+            members!(object, {
+                "blockedSubscriptionOnUnackedMsgs": stats.blocked_subscription_on_unacked_msgs,
+                "unackedMessages": stats.unacked_messages,
+            });
+        }
+        object.end()
+    }
+}
+
+impl Serialize for Consumer<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let Self(stats, sub_type) = self;
+        let mut object = to.serialize_map(None)?;
+        members!(object, {
+            "address": stats.address,
+            "consumerName": stats.consumer_name,
+            "availablePermits": stats.available_permits,
+            "connectedSince": stats.connected_since,
+            "msgRateOut": stats.msg_rate_out,
+            "msgThroughputOut": stats.msg_throughput_out,
+            "msgRateRedeliver": stats.msg_rate_redeliver,
+            "avgMessagesPerEntry": stats.avg_messages_per_entry,
+            "messageAckRate": stats.message_ack_rate,
+            "clientVersion": stats.client_version,
+            "metadata": stats.metadata,
+        });
+        if is_shared(sub_type) {
+            members!(object, {
+                "unackedMessages": stats.unacked_messages,
+                "blockedConsumerOnUnackedMsgs": stats.blocked_consumer_on_unacked_msgs,
+            });
+        }
+        object.end()
+    }
 }
 
 /// Where single messages are held by consumers.

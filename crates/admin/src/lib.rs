@@ -52,6 +52,7 @@ use axum::http::Uri;
 use axum::{Router, middleware};
 use broker::Broker;
 use broker::door::{ClientOptions, Domain};
+use tokio::sync::Semaphore;
 use tower::Layer;
 use tower::util::{MapRequest, MapRequestLayer};
 use websocket::WebSockets;
@@ -117,6 +118,8 @@ struct Inner {
     samples: Box<dyn Fn() -> Vec<Sample> + Send + Sync>,
     /// Requests that have published to a partitioned topic.
     produced: AtomicU32,
+    /// A permit for each topic whose numbers a scrape holds.
+    scraped: Arc<Semaphore>,
 }
 
 impl Admin {
@@ -125,7 +128,12 @@ impl Admin {
         broker.meet(Arc::new(neighbours::OverHttp { options: settings.between_brokers.clone() }));
         Self {
             broker,
-            inner: Arc::new(Inner { settings, samples: Box::new(samples), produced: AtomicU32::new(0) }),
+            inner: Arc::new(Inner {
+                settings,
+                samples: Box::new(samples),
+                produced: AtomicU32::new(0),
+                scraped: Arc::new(Semaphore::new(metrics::HELD_TOPICS)),
+            }),
             sockets: None,
         }
     }

@@ -1,12 +1,14 @@
 //! `/metrics/` in Prometheus' text format, with the original's names for what exists.
 //!
-//! The numbers of all topics are gathered first (a few hundred bytes for each); the text, which is some kilobytes for each,
-//! is written piece by piece as fast as the reader takes it.
+//! The format wants the values of one name together. So the numbers of all topics are gathered first, a portion at a time (a few hundred
+//! bytes for each); the text, which is some kilobytes for each, is written piece by piece as fast as the reader takes it.
 
 mod bundles;
 mod families;
+mod monitoring;
 mod transactions;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -15,18 +17,19 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use broker::door::Portion;
 use broker::stats::{
-    ConsumerMetrics, MetricsDetail, PUBLISH_US, PublishCounts, QuotaChecks, ShardMetrics, StorageMetrics,
-    SubscriptionMetrics, TopicMetrics,
+    ConsumerMetrics, MetricsDetail, PUBLISH_US, Publishes, QuotaChecks, SubscriptionMetrics, TopicMetrics,
 };
 use bytes::Bytes;
-use serde_json::{Value, json};
 
 use crate::Admin;
-use crate::reply::{self, Answer};
 use crate::rights::{Routes, get};
 
-use self::families::{FAMILIES, Family, Number, Place, QUOTA_TYPES};
+use self::bundles::Bundles;
+use self::families::{FAMILIES, Family, Number, QUOTA_TYPES};
+pub(crate) use self::monitoring::monitoring;
+use self::transactions::Transactions;
 
 /// One value of a room below the broker. Values of one name follow each other.
 #[derive(Clone, Debug)]
@@ -40,6 +43,12 @@ pub struct Sample {
 
 /// A piece of the answer is sent when it is about this long.
 const PIECE_BYTES: usize = 64 << 10;
+/// Or after so many rows: most have no value of most families.
+const PIECE_ROWS: usize = 8192;
+
+/// Scrapes wait while others hold the numbers of so many topics. None counts for more than a quarter, so that a slow reader does not
+/// keep everybody out.
+pub(crate) const HELD_TOPICS: usize = 200_000;
 
 pub(crate) fn routes() -> Routes {
     Routes::new().route("/metrics", get(Right::Public, redirect)).route("/metrics/", get(Right::Public, scrape))
@@ -52,138 +61,172 @@ async fn redirect() -> Response {
 async fn scrape(State(admin): State<Admin>) -> Response {
     let settings = admin.settings();
     let detail = MetricsDetail { consumers: settings.consumer_metrics, producers: settings.producer_metrics };
-    let ShardMetrics { topics, publishes, recent_publishes } = admin.broker.topic_metrics(detail).await;
-    let mut page = Page { text: String::with_capacity(16 << 10), cluster: admin.broker.config().cluster.clone() };
+    let (broker, mut held) = (&admin.broker, None);
+    if settings.topic_metrics {
+        let count: usize = broker.open_topics().await.iter().map(Portion::count).sum();
+        held = admin.inner.scraped.clone().acquire_many_owned(count.min(HELD_TOPICS / 4) as u32).await.ok();
+    }
+    let mut page = Page::new(&broker.config().cluster);
+    let (mut sums, mut transactions, mut bundles) = (Sums::default(), Transactions::default(), Bundles::default());
+    let mut rows = Vec::new();
+    for portion in broker.open_topics().await {
+        let topics = broker.metrics_of(portion, detail).await;
+        for topic in &topics {
+            sums.add(topic);
+            transactions.topic(topic, settings.topic_metrics);
+            if settings.bundle_metrics {
+                bundles.add(broker, topic).await;
+            }
+        }
+        if settings.topic_metrics {
+            rows.push(topics.into_iter().map(Row::of_topic).collect());
+        }
+    }
+    broker.running_coordinators().await.iter().for_each(|(id, stats)| transactions.coordinator(*id, stats));
     for sample in (admin.inner.samples)() {
         let labels: Vec<(&str, &str)> = sample.labels.iter().map(|(name, text)| (*name, text.as_str())).collect();
         page.family(sample.name, sample.kind);
         page.value(sample.name, &labels, Number::Real(sample.value));
     }
     page.version(settings.version);
-    page.broker(&topics);
-    page.cache(&topics);
-    page.publishes(&publishes, &recent_publishes);
-    page.quota_checks(&admin.broker.backlog_quota_checks());
-    page.topics_of_namespaces(&topics);
-    let coordinators = admin.broker.running_coordinators().await;
-    page.transactions(&coordinators, &topics, settings.topic_metrics);
+    page.broker(&sums.broker);
+    page.cache(&sums.broker);
+    page.publishes(&broker.publishes().await);
+    page.quota_checks(&broker.backlog_quota_checks());
+    page.topics_of_namespaces(&sums);
+    page.transactions(transactions);
     if settings.bundle_metrics {
-        page.bundles(&admin.broker, &topics).await;
+        page.bundles(broker, &bundles);
     }
-    let (topics, place) =
-        if settings.topic_metrics { (topics, Place::Topic) } else { (by_namespace(topics), Place::Namespace) };
-    let pieces =
-        futures_util::stream::unfold(Writing { page, topics, place, family: 0, topic: 0 }, |mut writing| async {
-            // A reader that keeps up would else have the thread of all requests to itself.
-            tokio::task::yield_now().await;
-            let piece = writing.next_piece()?;
-            Some((Ok::<Bytes, std::convert::Infallible>(piece), writing))
-        });
+    if !settings.topic_metrics {
+        rows.extend(
+            sums.namespaces.into_iter().map(|(name, sum)| vec![Row::new(&[("namespace", &name)], sum.metrics)]),
+        );
+    }
+    let writing = Writing { page, rows, family: 0, portion: 0 };
+    let pieces = futures_util::stream::unfold((writing, held), |(mut writing, held)| async {
+        // A reader that keeps up would else have the thread of all requests to itself.
+        tokio::task::yield_now().await;
+        let piece = writing.next_piece()?;
+        Some((Ok::<Bytes, std::convert::Infallible>(piece), (writing, held)))
+    });
     ([(header::CONTENT_TYPE, "text/plain;charset=utf-8")], Body::from_stream(pieces)).into_response()
 }
 
-/// `monitoring-metrics`: the older form, in JSON. One group for the entry cache, one for connections, and one for each namespace.
-pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
-    let topics = admin.broker.topic_metrics(MetricsDetail::default()).await.topics;
-    let (count, namespaces) = (topics.len(), by_namespace(topics));
-    let mut all = StorageMetrics::default();
-    namespaces.iter().filter_map(|sum| sum.storage.as_ref()).for_each(|one| all.merge(one));
-    let cache = json!({
-        "brk_ml_count": count,
-        "brk_ml_cache_used_size": namespaces.iter().map(|sum| sum.cached_bytes).sum::<u64>(),
-        "brk_ml_cache_evictions": all.evicted,
-        "brk_ml_cache_hits_rate": all.cached.entries,
-        "brk_ml_cache_hits_throughput": all.cached.bytes,
-        "brk_ml_cache_misses_rate": all.fetched.entries,
-        "brk_ml_cache_misses_throughput": all.fetched.bytes,
-    });
-    let mut groups = vec![json!({ "metrics": cache, "dimensions": {} })];
-    let of_connections = (admin.inner.samples)()
-        .into_iter()
-        .filter(|sample| sample.labels.iter().any(|(_, text)| text == "broker_connection"));
-    let connections: Value =
-        of_connections.map(|sample| (sample.name.replace("pulsar_", "brk_"), sample.value as u64)).collect();
-    let config = admin.broker.config();
-    let (host, _) = config.broker_id.rsplit_once(':').unwrap_or_default();
-    let dimensions = json!({ "broker": host, "cluster": config.cluster, "metric": "broker_connection" });
-    groups.push(json!({ "metrics": connections, "dimensions": dimensions }));
-    let idle = StorageMetrics::default();
-    for sum in &namespaces {
-        let storage = sum.storage.as_ref().unwrap_or(&idle);
-        let metrics = json!({
-            "brk_in_rate": sum.rate_in,
-            "brk_in_tp_rate": sum.throughput_in,
-            "brk_out_rate": sum.rate_out,
-            "brk_out_tp_rate": sum.throughput_out,
-            "brk_storage_size": sum.storage_size,
-            "brk_no_of_producers": sum.producers,
-            "brk_no_of_subscriptions": sum.subscriptions,
-            "brk_no_of_consumers": sum.consumers,
-            "brk_msg_backlog": sum.backlog,
-            "brk_ml_NumberOfMessagesInBacklog": sum.backlog,
-            "brk_ml_StoredMessagesSize": sum.storage_size,
-            "brk_ml_AddEntryMessagesRate": storage.write_rate,
-            "brk_ml_AddEntrySucceed": storage.write_latency_us.count(),
-            "brk_ml_ReadEntriesRate": storage.cached.entries + storage.fetched.entries,
-            "brk_ml_ReadEntriesBytesRate": storage.cached.bytes + storage.fetched.bytes,
-            "brk_ml_ReadEntriesOpsCacheMissesRate": storage.fetched.entries,
-        });
-        groups.push(json!({ "metrics": metrics, "dimensions": { "namespace": namespace(&sum.topic) } }));
+#[derive(Default)]
+struct Sums {
+    broker: Sum,
+    namespaces: BTreeMap<String, Sum>,
+}
+
+/// Of some topics.
+#[derive(Default)]
+struct Sum {
+    topics: u64,
+    metrics: TopicMetrics,
+}
+
+impl Sums {
+    fn add(&mut self, topic: &TopicMetrics) {
+        self.broker.add(topic);
+        self.namespaces.entry(namespace(&topic.topic).to_owned()).or_default().add(topic);
     }
-    reply::json(Value::Array(groups))
+}
+
+impl Sum {
+    fn add(&mut self, topic: &TopicMetrics) {
+        self.topics += 1;
+        self.metrics.add(topic);
+    }
+}
+
+/// A topic, or the sum of a namespace.
+struct Row {
+    /// As they stand in each of its lines, behind the cluster.
+    labels: Box<str>,
+    metrics: TopicMetrics,
+}
+
+impl Row {
+    fn new(labels: &[(&str, &str)], metrics: TopicMetrics) -> Self {
+        let mut text = String::with_capacity(256);
+        push_labels(&mut text, labels);
+        Self { labels: text.as_str().into(), metrics }
+    }
+
+    fn of_topic(mut metrics: TopicMetrics) -> Self {
+        let topic = std::mem::take(&mut metrics.topic);
+        Self::new(&[("namespace", namespace(&topic)), ("topic", &topic)], metrics)
+    }
 }
 
 /// How far the text has come.
 struct Writing {
     page: Page,
-    topics: Vec<TopicMetrics>,
-    place: Place,
-    /// The next family, and of it the next topic.
+    /// In portions.
+    rows: Vec<Vec<Row>>,
+    /// The next family, and of it the next portion.
     family: usize,
-    topic: usize,
+    portion: usize,
 }
 
 impl Writing {
+    /// It may be empty.
     fn next_piece(&mut self) -> Option<Bytes> {
-        while self.page.text.len() < PIECE_BYTES {
+        FAMILIES.get(self.family)?;
+        let mut seen = 0;
+        while self.page.text.len() < PIECE_BYTES && seen < PIECE_ROWS {
             let Some(family) = FAMILIES.get(self.family) else { break };
-            match self.topics.get(self.topic) {
-                Some(topic) => {
-                    if self.topic == 0 {
-                        self.page.family(family.name(), "gauge");
-                    }
-                    self.page.values_of(family, topic, self.place);
-                    self.topic += 1;
-                }
-                None => (self.family, self.topic) = (self.family + 1, 0),
+            let Some(rows) = self.rows.get_mut(self.portion) else {
+                (self.family, self.portion) = (self.family + 1, 0);
+                continue;
+            };
+            if self.portion == 0 {
+                self.page.family(family.name(), "gauge");
+            }
+            rows.iter().for_each(|row| self.page.values_of(family, row));
+            seen += rows.len();
+            self.portion += 1;
+            // Freeing takes time, too.
+            if self.family + 1 == FAMILIES.len() {
+                *rows = Vec::new();
             }
         }
-        let text = std::mem::take(&mut self.page.text);
-        (!text.is_empty()).then(|| text.into())
+        let piece = Bytes::copy_from_slice(self.page.text.as_bytes());
+        self.page.text.clear();
+        Some(piece)
     }
 }
 
 struct Page {
     text: String,
-    cluster: String,
+    /// What follows the name in each line: the brace and the cluster.
+    opening: String,
 }
 
 impl Page {
+    fn new(cluster: &str) -> Self {
+        Self { text: String::with_capacity(16 << 10), opening: format!("{{cluster=\"{}\"", escaped(cluster)) }
+    }
+
     fn family(&mut self, name: &str, kind: &str) {
         let _ = writeln!(self.text, "# TYPE {name} {kind}");
     }
 
     fn value(&mut self, name: &str, labels: &[(&str, &str)], value: Number) {
-        self.value_with(name, labels, &[], value);
+        self.value_with(name, "", labels, value);
     }
 
-    /// `more` labels follow the first ones.
-    fn value_with(&mut self, name: &str, labels: &[(&str, &str)], more: &[(&str, &str)], value: Number) {
-        let _ = write!(self.text, "{name}{{cluster=\"{}\"", Escaped(&self.cluster));
-        for (label, text) in labels.iter().chain(more) {
-            let _ = write!(self.text, ",{label}=\"{}\"", Escaped(text));
+    /// `more` labels follow those of a [`Row`]. There may be millions of lines: what can be copied is not formatted.
+    fn value_with(&mut self, name: &str, labels: &str, more: &[(&str, &str)], value: Number) {
+        self.text.push_str(name);
+        self.text.push_str(&self.opening);
+        self.text.push_str(labels);
+        push_labels(&mut self.text, more);
+        match value {
+            Number::Whole(0) | Number::Real(0.0) => self.text.push_str("} 0\n"),
+            _ => _ = writeln!(self.text, "}} {value}"),
         }
-        let _ = writeln!(self.text, "}} {value}");
     }
 
     fn version(&mut self, version: &str) {
@@ -194,47 +237,42 @@ impl Page {
         self.value("jvm_info", &[("runtime", "hulse")], Number::Whole(1));
     }
 
-    fn broker(&mut self, topics: &[TopicMetrics]) {
-        let whole = |of: fn(&TopicMetrics) -> u64| Number::Whole(topics.iter().map(of).sum::<u64>() as i64);
-        let real = |of: fn(&TopicMetrics) -> f64| Number::Real(topics.iter().map(of).sum());
+    fn broker(&mut self, Sum { topics, metrics: sum }: &Sum) {
         for (name, value) in [
-            ("pulsar_broker_topics_count", Number::Whole(topics.len() as i64)),
-            ("pulsar_broker_producers_count", whole(|topic| topic.producers)),
-            ("pulsar_broker_subscriptions_count", whole(|topic| topic.subscriptions)),
-            ("pulsar_broker_consumers_count", whole(|topic| topic.consumers)),
-            ("pulsar_broker_rate_in", real(|topic| topic.rate_in)),
-            ("pulsar_broker_rate_out", real(|topic| topic.rate_out)),
-            ("pulsar_broker_throughput_in", real(|topic| topic.throughput_in)),
-            ("pulsar_broker_throughput_out", real(|topic| topic.throughput_out)),
-            ("pulsar_broker_msg_backlog", whole(|topic| topic.backlog)),
-            ("pulsar_broker_storage_size", whole(|topic| topic.storage_size)),
+            ("pulsar_broker_topics_count", Number::from(*topics)),
+            ("pulsar_broker_producers_count", sum.producers.into()),
+            ("pulsar_broker_subscriptions_count", sum.subscriptions.into()),
+            ("pulsar_broker_consumers_count", sum.consumers.into()),
+            ("pulsar_broker_rate_in", sum.rate_in.into()),
+            ("pulsar_broker_rate_out", sum.rate_out.into()),
+            ("pulsar_broker_throughput_in", sum.throughput_in.into()),
+            ("pulsar_broker_throughput_out", sum.throughput_out.into()),
+            ("pulsar_broker_msg_backlog", sum.backlog.into()),
+            ("pulsar_broker_storage_size", sum.storage_size.into()),
             // One bookie holds one copy.
-            ("pulsar_broker_storage_logical_size", whole(|topic| topic.storage_size)),
+            ("pulsar_broker_storage_logical_size", sum.storage_size.into()),
         ] {
             self.family(name, "gauge");
             self.value(name, &[], value);
         }
         let name = "pulsar_broker_storage_backlog_quota_exceeded_evictions_total";
         self.family(name, "gauge");
-        for (index, label) in QUOTA_TYPES.iter().enumerate() {
-            let evictions: u64 = topics.iter().map(|topic| topic.backlog_quota.evictions[index]).sum();
+        for (label, evictions) in QUOTA_TYPES.iter().zip(sum.backlog_quota.evictions) {
             self.value(name, label, evictions.into());
         }
     }
 
     /// Of the entry caches of all topics together.
-    fn cache(&mut self, topics: &[TopicMetrics]) {
-        let mut all = StorageMetrics::default();
-        topics.iter().filter_map(|topic| topic.storage.as_ref()).for_each(|one| all.merge(one));
-        let used: u64 = topics.iter().map(|topic| topic.cached_bytes).sum();
+    fn cache(&mut self, Sum { topics, metrics: sum }: &Sum) {
+        let all = sum.storage.as_deref().copied().unwrap_or_default();
         for (name, value) in [
-            ("pulsar_ml_cache_used_size", used.into()),
+            ("pulsar_ml_cache_used_size", sum.cached_bytes.into()),
             ("pulsar_ml_cache_evictions", all.evicted.into()),
             ("pulsar_ml_cache_hits_rate", all.cached.entries.into()),
             ("pulsar_ml_cache_hits_throughput", all.cached.bytes.into()),
             ("pulsar_ml_cache_misses_rate", all.fetched.entries.into()),
             ("pulsar_ml_cache_misses_throughput", all.fetched.bytes.into()),
-            ("pulsar_ml_count", Number::Whole(topics.len() as i64)),
+            ("pulsar_ml_count", Number::from(*topics)),
         ] {
             self.family(name, "gauge");
             self.value(name, &[], value);
@@ -243,7 +281,7 @@ impl Page {
 
     /// As the original's summary of the last window, also under the name that dashboards ask for, and as a histogram that
     /// may be added up over brokers.
-    fn publishes(&mut self, all: &PublishCounts, recent: &PublishCounts) {
+    fn publishes(&mut self, Publishes { since_start: all, recent }: &Publishes) {
         for name in ["pulsar_broker_publish_latency", "pulsar_instance_publish_latency"] {
             self.family(name, "summary");
             for part in [0.0, 0.5, 0.95, 0.99, 0.999, 0.9999, 1.0] {
@@ -276,29 +314,19 @@ impl Page {
         self.value(&format!("{name}_sum"), &[], checks.sum_seconds.into());
     }
 
-    fn topics_of_namespaces(&mut self, topics: &[TopicMetrics]) {
-        let mut counts: BTreeMap<&str, i64> = BTreeMap::new();
-        for topic in topics {
-            *counts.entry(namespace(&topic.topic)).or_default() += 1;
-        }
+    fn topics_of_namespaces(&mut self, sums: &Sums) {
         self.family("pulsar_topics_count", "gauge");
-        for (namespace, count) in counts {
-            self.value("pulsar_topics_count", &[("namespace", namespace)], Number::Whole(count));
+        for (namespace, sum) in &sums.namespaces {
+            self.value("pulsar_topics_count", &[("namespace", namespace)], sum.topics.into());
         }
     }
 
-    /// The values of one family for one topic, or for the sum of a namespace.
-    fn values_of(&mut self, family: &Family, topic: &TopicMetrics, place: Place) {
-        let all = [("namespace", namespace(&topic.topic)), ("topic", topic.topic.as_str())];
-        let base = match place {
-            Place::Topic => &all[..],
-            Place::Namespace => &all[..1],
-        };
+    fn values_of(&mut self, family: &Family, Row { labels: base, metrics: topic }: &Row) {
         match family {
-            Family::Topic(name, of) => self.value(name, base, of(topic)),
+            Family::Topic(name, of) => self.value_with(name, base, &[], of(topic)),
             Family::Storage(name, of) => {
                 if let Some(storage) = &topic.storage {
-                    self.value(name, base, of(storage));
+                    self.value_with(name, base, &[], of(storage));
                 }
             }
             Family::Quotas(name, of) => {
@@ -335,7 +363,7 @@ impl Page {
     fn values_of_consumers(
         &mut self,
         name: &str,
-        base: &[(&str, &str)],
+        base: &str,
         subscription: &SubscriptionMetrics,
         of: fn(&ConsumerMetrics) -> Number,
     ) {
@@ -351,39 +379,6 @@ impl Page {
     }
 }
 
-/// One sum for each namespace, under the name of one of its topics; without subscriptions and clients.
-fn by_namespace(topics: Vec<TopicMetrics>) -> Vec<TopicMetrics> {
-    let mut sums: BTreeMap<String, TopicMetrics> = BTreeMap::new();
-    for topic in topics {
-        let sum = sums.entry(namespace(&topic.topic).to_owned()).or_default();
-        sum.producers += topic.producers;
-        sum.subscriptions += topic.subscriptions;
-        sum.consumers += topic.consumers;
-        sum.msg_in += topic.msg_in;
-        sum.bytes_in += topic.bytes_in;
-        sum.msg_out += topic.msg_out;
-        sum.bytes_out += topic.bytes_out;
-        sum.rate_in += topic.rate_in;
-        sum.rate_out += topic.rate_out;
-        sum.throughput_in += topic.throughput_in;
-        sum.throughput_out += topic.throughput_out;
-        sum.storage_size += topic.storage_size;
-        sum.backlog += topic.backlog;
-        sum.backlog_size += topic.backlog_size;
-        sum.backlog_quota.add(&topic.backlog_quota);
-        sum.cached_bytes += topic.cached_bytes;
-        if let Some(storage) = &topic.storage {
-            sum.storage.get_or_insert_default().merge(storage);
-        }
-        sum.topic = topic.topic;
-    }
-    let average = |mut sum: TopicMetrics| {
-        sum.average_msg_size = if sum.rate_in > 0.0 { sum.throughput_in / sum.rate_in } else { 0.0 };
-        sum
-    };
-    sums.into_values().map(average).collect()
-}
-
 /// `tenant/namespace` out of `persistent://tenant/namespace/local`.
 fn namespace(topic: &str) -> &str {
     let path = topic.split_once("://").map_or(topic, |(_, path)| path);
@@ -393,23 +388,19 @@ fn namespace(topic: &str) -> &str {
     }
 }
 
-/// A label's value: backslash, quote and line feed need a backslash.
-struct Escaped<'a>(&'a str);
-
-impl std::fmt::Display for Escaped<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for part in self.0.split_inclusive(['\\', '"', '\n']) {
-            let (plain, special) = match part.as_bytes().last() {
-                Some(b'\\') => (&part[..part.len() - 1], "\\\\"),
-                Some(b'"') => (&part[..part.len() - 1], "\\\""),
-                Some(b'\n') => (&part[..part.len() - 1], "\\n"),
-                _ => (part, ""),
-            };
-            f.write_str(plain)?;
-            f.write_str(special)?;
-        }
-        Ok(())
+/// Each behind a comma.
+fn push_labels(text: &mut String, labels: &[(&str, &str)]) {
+    for (label, value) in labels {
+        text.extend([",", label, "=\"", &escaped(value), "\""]);
     }
+}
+
+/// A label's value: backslash, quote and line feed need a backslash.
+fn escaped(value: &str) -> Cow<'_, str> {
+    if !value.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
+        return value.into();
+    }
+    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n").into()
 }
 
 #[cfg(test)]
@@ -418,7 +409,7 @@ mod tests {
 
     #[test]
     fn labels_are_escaped_and_the_namespace_is_cut_out() {
-        assert_eq!(Escaped("a\"b\\c\nd").to_string(), "a\\\"b\\\\c\\nd");
+        assert_eq!(escaped("a\"b\\c\nd"), "a\\\"b\\\\c\\nd");
         assert_eq!(namespace("persistent://public/default/t"), "public/default");
         assert_eq!(namespace("persistent://t/n/with-partition-1"), "t/n");
     }
@@ -428,13 +419,13 @@ mod tests {
         let topic = |index| TopicMetrics {
             topic: format!("persistent://public/default/topic-{index}"),
             msg_in: index,
-            storage: Some(StorageMetrics::default()),
+            storage: Some(Box::default()),
             subscription_metrics: vec![SubscriptionMetrics { subscription: "s".to_owned(), ..Default::default() }],
             ..TopicMetrics::default()
         };
-        let topics: Vec<TopicMetrics> = (0..5000).map(topic).collect();
-        let page = Page { text: String::new(), cluster: "here".to_owned() };
-        let mut writing = Writing { page, topics, place: Place::Topic, family: 0, topic: 0 };
+        let portion = |first| (first..first + 10).map(topic).map(Row::of_topic).collect();
+        let rows = (0..5000).step_by(10).map(portion).collect();
+        let mut writing = Writing { page: Page::new("here"), rows, family: 0, portion: 0 };
         let mut all = String::new();
         while let Some(piece) = writing.next_piece() {
             assert!(piece.len() < PIECE_BYTES + 4096, "{}", piece.len());

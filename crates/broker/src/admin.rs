@@ -14,8 +14,8 @@ use policies::{
 };
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use tenancy::{BookieInfo, BookieRacks};
-use topics::stats::{MetricsDetail, ShardMetrics, StatsDetail, TopicInternalStats, TopicStats};
-use topics::{Command, PropertyChanges, TopicRequest};
+use topics::stats::{StatsDetail, TopicInternalStats, TopicStats};
+use topics::{PropertyChanges, TopicRequest};
 
 use crate::neighbours::{Errand, asked_at};
 use crate::serving::{Broker, Creation};
@@ -356,15 +356,6 @@ impl Broker {
             Some(known) => Ok(known),
             None => Err(BrokerError::new(BrokerErrorKind::NotFound, "Namespace does not exist")),
         }
-    }
-
-    /// Numbers of all open topics, and of publishes to any.
-    pub async fn topic_metrics(&self, detail: MetricsDetail) -> ShardMetrics {
-        let mut all = ShardMetrics::default();
-        for shard in self.ask_shards(|reply| Command::Metrics { detail, reply }).await {
-            all.merge(shard);
-        }
-        all
     }
 
     /// The range of hashes that a topic's bundle holds, as `0xlow_0xhigh`. `TopicNotFound` without the namespace.

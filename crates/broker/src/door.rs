@@ -9,6 +9,7 @@ pub use crate::serving::{Broker, Lookup};
 pub use crate::splitting::Cut;
 pub use crate::stored_message::StoredMessage;
 pub use crate::subscriptions::ResetTo;
+pub use crate::surveys::{Portion, TopicGroup};
 pub use crate::topic_list::{TopicListChange, TopicPattern, TopicWatcher};
 pub use crate::transactions::{ActiveTransaction, CoordinatorError, CoordinatorStats, coordinators_topic};
 pub use broker_types::{

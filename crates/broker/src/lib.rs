@@ -23,6 +23,7 @@ mod serving;
 mod splitting;
 mod stored_message;
 mod subscriptions;
+mod surveys;
 mod topic_list;
 mod topic_policies;
 mod transactions;

@@ -21,8 +21,7 @@ use crate::moves::{MoveEnd, Moving};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::{DroppedPublish, NewProducer, ProducerOutcome, Publish};
 use crate::stats::{
-    BufferStats, LogStats, MessageState, MetricsDetail, PendingAckStats, ShardMetrics, StatsDetail, TopicInternalStats,
-    TopicStats,
+    BufferStats, LogStats, MessageState, PendingAckStats, StatsDetail, Survey, TopicInternalStats, TopicStats,
 };
 
 pub type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
@@ -84,10 +83,12 @@ pub enum Command {
         namespace: NamespaceName,
         reply: oneshot::Sender<Vec<TopicName>>,
     },
-    Metrics {
-        detail: MetricsDetail,
-        reply: oneshot::Sender<ShardMetrics>,
+    /// Their keys.
+    OpenTopics {
+        reply: oneshot::Sender<Vec<u64>>,
     },
+    /// Has to be short.
+    Survey(Box<dyn FnOnce(&Survey<'_>) + Send>),
     /// Looks at the backlogs of all open topics.
     CheckQuotas {
         reply: oneshot::Sender<()>,

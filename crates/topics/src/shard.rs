@@ -40,7 +40,7 @@ use crate::chores::{Chore, ChoreDone};
 use crate::mailbox::{Command, Grant, Reply, TopicRequest};
 use crate::moves::{MoveEnd, Moving};
 use crate::outbound::Outboxes;
-use crate::stats::ShardMetrics;
+use crate::stats::Survey;
 use crate::topic::{Env, Passing, Topic, TopicLog, Turn, Window};
 
 /// How often topics hear that time passes. Nothing ticks while there are none.
@@ -413,14 +413,12 @@ impl<G: Ground> Shard<G> {
                 let is_one = |name: &&TopicName| !name.is_persistent() && name.namespace() == namespace;
                 drop(reply.send(self.names.keys().filter(is_one).cloned().collect()));
             }
-            Command::Metrics { detail, reply } => {
-                let topics = self.topics.values().map(|topic| topic.metrics(detail, now)).collect();
-                drop(reply.send(ShardMetrics {
-                    topics,
-                    publishes: self.env.publishes.read(),
-                    recent_publishes: self.env.publishes.recent(),
-                }));
+            Command::OpenTopics { reply } => {
+                // Names lie far closer together than topics do.
+                let key = |slot: &Slot| if let Slot::Open(key) = slot { Some(*key) } else { None };
+                drop(reply.send(self.names.values().filter_map(key).collect()));
             }
+            Command::Survey(look) => look(&Survey { topics: &self.topics, env: &self.env, now }),
             Command::CheckQuotas { reply } => self.visit_all(Visit::CheckQuotas(reply)),
             Command::OldestTransactions(oldest) => {
                 self.visit_all(Visit::OldestTransactions(oldest.clone()));

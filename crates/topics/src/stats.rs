@@ -1,5 +1,6 @@
 //! What topics tell about themselves, in the shapes of the admin REST (the field names are public).
 
+mod survey;
 mod transactions;
 
 use std::collections::BTreeMap;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use policies::PartitionedTopicMetadata;
 use serde::{Deserialize, Serialize};
 
+pub use self::survey::{Publishes, Survey, TopicLoad};
 pub use self::transactions::{BufferStats, LogStats, MessageState, PendingAckStats, TransactionCounts};
 pub use crate::topic::{PUBLISH_US, PublishCounts, ReadRate, Spread, StorageMetrics};
 
@@ -297,24 +299,6 @@ pub struct MetricsDetail {
     pub producers: bool,
 }
 
-/// What a shard tells `/metrics`.
-#[derive(Clone, Debug, Default)]
-pub struct ShardMetrics {
-    pub topics: Vec<TopicMetrics>,
-    /// How long publishes took, since the broker started, and in the last whole window.
-    pub publishes: PublishCounts,
-    pub recent_publishes: PublishCounts,
-}
-
-impl ShardMetrics {
-    /// Adds another shard of the same broker.
-    pub fn merge(&mut self, mut other: Self) {
-        self.topics.append(&mut other.topics);
-        self.publishes.merge(&other.publishes);
-        self.recent_publishes.merge(&other.recent_publishes);
-    }
-}
-
 /// One topic's numbers for `/metrics`; cheap to gather (no strings are built but names).
 #[derive(Clone, Debug, Default)]
 pub struct TopicMetrics {
@@ -340,11 +324,37 @@ pub struct TopicMetrics {
     pub backlog_quota: BacklogQuotaMetrics,
     pub cached_bytes: u64,
     /// Of a topic that has been written or read since it was opened.
-    pub storage: Option<StorageMetrics>,
+    pub storage: Option<Box<StorageMetrics>>,
     /// Of a topic that has some.
     pub transactions: Option<TransactionCounts>,
     pub subscription_metrics: Vec<SubscriptionMetrics>,
     pub producer_metrics: Vec<ProducerMetrics>,
+}
+
+impl TopicMetrics {
+    /// Adds the numbers of another topic, without its transactions, subscriptions and clients.
+    pub fn add(&mut self, other: &TopicMetrics) {
+        self.producers += other.producers;
+        self.subscriptions += other.subscriptions;
+        self.consumers += other.consumers;
+        self.msg_in += other.msg_in;
+        self.bytes_in += other.bytes_in;
+        self.msg_out += other.msg_out;
+        self.bytes_out += other.bytes_out;
+        self.rate_in += other.rate_in;
+        self.rate_out += other.rate_out;
+        self.throughput_in += other.throughput_in;
+        self.throughput_out += other.throughput_out;
+        self.storage_size += other.storage_size;
+        self.backlog += other.backlog;
+        self.backlog_size += other.backlog_size;
+        self.cached_bytes += other.cached_bytes;
+        self.average_msg_size = if self.rate_in > 0.0 { self.throughput_in / self.rate_in } else { 0.0 };
+        self.backlog_quota.add(&other.backlog_quota);
+        if let Some(storage) = &other.storage {
+            self.storage.get_or_insert_default().merge(storage);
+        }
+    }
 }
 
 /// Limits below 0 are none.

@@ -20,21 +20,27 @@ const SERIES: [(&str, Share); 7] = [
     ("pulsar_bundle_msg_throughput_out", |topic| topic.throughput_out),
 ];
 
+/// By bundle, in the order of [`SERIES`].
+#[derive(Default)]
+pub(super) struct Bundles(BTreeMap<String, [f64; SERIES.len()]>);
+
+impl Bundles {
+    pub(super) async fn add(&mut self, broker: &Broker, topic: &TopicMetrics) {
+        let Ok(name) = TopicName::parse(&topic.topic) else { return };
+        // Its namespace may have gone meanwhile.
+        let Ok(range) = broker.bundle_of(&name).await else { return };
+        let sums = self.0.entry(format!("{}/{range}", name.namespace_str())).or_default();
+        sums.iter_mut().zip(SERIES).for_each(|(sum, (_, share))| *sum += share(topic));
+    }
+}
+
 impl Page {
-    pub(super) async fn bundles(&mut self, broker: &Broker, topics: &[TopicMetrics]) {
-        let mut bundles: BTreeMap<String, Vec<&TopicMetrics>> = BTreeMap::new();
-        for topic in topics {
-            let Ok(name) = TopicName::parse(&topic.topic) else { continue };
-            // Its namespace may have gone meanwhile.
-            let Ok(range) = broker.bundle_of(&name).await else { continue };
-            bundles.entry(format!("{}/{range}", name.namespace_str())).or_default().push(topic);
-        }
+    pub(super) fn bundles(&mut self, broker: &Broker, bundles: &Bundles) {
         let (host, _) = broker.config().broker_id.rsplit_once(':').unwrap_or_default();
-        for (name, share) in SERIES {
+        for (index, (name, _)) in SERIES.iter().enumerate() {
             self.family(name, "gauge");
-            for (bundle, topics) in &bundles {
-                let sum: f64 = topics.iter().copied().map(share).sum();
-                self.value(name, &[("broker", host), ("bundle", bundle), ("metric", "bundle")], sum.into());
+            for (bundle, sums) in &bundles.0 {
+                self.value(name, &[("broker", host), ("bundle", bundle), ("metric", "bundle")], sums[index].into());
             }
         }
     }

@@ -7,13 +7,6 @@ use broker::stats::{ConsumerMetrics, ProducerMetrics, StorageMetrics, Subscripti
 /// The label that tells types of backlog quotas apart.
 pub(super) const QUOTA_TYPES: [[(&str, &str); 1]; 2] = [[("quota_type", "size")], [("quota_type", "time")]];
 
-/// What the values of topics are told apart by.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
-    Topic,
-    Namespace,
-}
-
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Number {
     Whole(i64),

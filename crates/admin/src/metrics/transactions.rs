@@ -11,14 +11,14 @@ type Labels = Vec<(&'static str, String)>;
 
 /// By name and labels.
 #[derive(Default)]
-struct Sums(BTreeMap<String, BTreeMap<Labels, u64>>);
+pub(super) struct Transactions(BTreeMap<String, BTreeMap<Labels, u64>>);
 
-impl Sums {
+impl Transactions {
     fn add(&mut self, name: &str, labels: &Labels, value: u64) {
         *self.0.entry(format!("pulsar_txn_{name}")).or_default().entry(labels.clone()).or_default() += value;
     }
 
-    fn coordinator(&mut self, id: u64, stats: &CoordinatorStats) {
+    pub(super) fn coordinator(&mut self, id: u64, stats: &CoordinatorStats) {
         let (labels, counters) = (vec![("coordinator_id", id.to_string())], stats.counters);
         self.add("active_count", &labels, stats.active);
         for (name, count) in [
@@ -38,7 +38,8 @@ impl Sums {
         }
     }
 
-    fn topic(&mut self, topic: &TopicMetrics, by_topic: bool) {
+    /// Without `by_topic` there is one sum for each namespace.
+    pub(super) fn topic(&mut self, topic: &TopicMetrics, by_topic: bool) {
         let labels = || -> Labels {
             let namespace = TopicName::parse(&topic.topic).map(|name| ("namespace", name.namespace_str().to_owned()));
             namespace.into_iter().chain(by_topic.then(|| ("topic", topic.topic.clone()))).collect()
@@ -61,16 +62,7 @@ impl Sums {
 }
 
 impl Page {
-    /// Without `by_topic` there is one sum for each namespace.
-    pub(super) fn transactions(
-        &mut self,
-        coordinators: &BTreeMap<u64, CoordinatorStats>,
-        topics: &[TopicMetrics],
-        by_topic: bool,
-    ) {
-        let mut sums = Sums::default();
-        coordinators.iter().for_each(|(id, stats)| sums.coordinator(*id, stats));
-        topics.iter().for_each(|topic| sums.topic(topic, by_topic));
+    pub(super) fn transactions(&mut self, sums: Transactions) {
         for (name, series) in sums.0 {
             self.family(&name, if name.starts_with("pulsar_txn_tp_") { "counter" } else { "gauge" });
             for (labels, value) in series {

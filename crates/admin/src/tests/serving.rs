@@ -8,6 +8,7 @@ use metadata::{Expected, MetadataStore};
 
 use super::stage::on_stage;
 use crate::Settings;
+use crate::metrics::HELD_TOPICS;
 
 #[test]
 fn brokers_and_lookup() {
@@ -265,6 +266,41 @@ fn statistics_of_all_topics_at_once() {
             ["default/a", "default/b", "default/c", "more/d"].map(|name| format!("persistent://public/{name}"));
         assert_eq!(found, expected);
         assert!(body.contains(r#""s":{"consumers":[],"#));
+    });
+}
+
+#[test]
+fn many_topics_are_looked_at_in_portions_and_each_once() {
+    let config = BrokerConfig { shards: Some(2), inactive_topics: None, ..BrokerConfig::default() };
+    on_stage(config, Settings { topic_metrics: true, ..Settings::default() }, async |stage| {
+        let broker = &stage.admin.broker;
+        stage.check(r#"PUT /admin/v2/namespaces/public/n {"bundles":{"numBundles":1}} => 204"#).await;
+        for index in 0..300 {
+            broker.create_topic(&format!("public/n/t{index}").parse().unwrap()).await.unwrap();
+        }
+        stage.check("PUT /admin/v2/non-persistent/public/n/passing => 204").await;
+        assert!(broker.open_topics().await.len() > 2);
+        let text = async |answer: axum::response::Response| {
+            String::from_utf8(axum::body::to_bytes(answer.into_body(), 16 << 20).await.unwrap().into()).unwrap()
+        };
+
+        let held = || HELD_TOPICS - stage.admin.inner.scraped.available_permits();
+        let scrape = stage.answer("GET /metrics/").await;
+        assert_eq!(held(), 301);
+        let page = text(scrape).await;
+        assert_eq!((held(), page.matches("\npulsar_rate_in{").count()), (0, 301));
+        assert!(page.contains("pulsar_broker_topics_count{cluster=\"standalone\"} 301\n"));
+
+        let answer = stage.answer("GET /admin/v2/broker-stats/topics").await;
+        // What is closed before its turn is not opened for it.
+        stage.check("PUT /admin/v2/persistent/public/n/t7/unload => 204").await;
+        let page = text(answer).await;
+        let all: serde_json::Value = serde_json::from_str(&page).unwrap();
+        let count = |domain: &str| all["public/n"]["0x00000000_0xffffffff"][domain].as_object().unwrap().len();
+        assert_eq!(
+            [count("persistent"), count("non-persistent"), page.matches("producerCount").count()],
+            [299, 1, 300]
+        );
     });
 }
 

@@ -81,7 +81,8 @@ impl Stage {
             config: Arc::new(ManagedLedgerConfig::default()),
             cache: Arc::new(CacheBudget::new(16 << 20)),
         };
-        let broker = Broker::start(BrokerConfig { shards: Some(1), ..config }, context).await.unwrap();
+        let broker =
+            Broker::start(BrokerConfig { shards: config.shards.or(Some(1)), ..config }, context).await.unwrap();
         let settings = Settings { version: "4.0.1", ..settings };
         Stage { admin: Admin::new(broker, settings, Vec::new), store: memory }
     }
@@ -101,7 +102,8 @@ impl Stage {
         (answer.status().as_u16(), there)
     }
 
-    async fn answer(&self, line: &str) -> Response {
+    /// Its body is not read yet.
+    pub(super) async fn answer(&self, line: &str) -> Response {
         let mut parts = line.splitn(3, ' ');
         let (method, path) = (parts.next().unwrap(), parts.next().unwrap());
         let mut request = Request::builder().method(method).uri(path);

@@ -125,7 +125,7 @@ async fn of_many_unused_topics_only_some_stay_open() {
     }
     let used = client.produce_to("persistent://public/default/used").await.unwrap();
     let closed = async {
-        while broker.topic_metrics(Default::default()).await.topics.len() > 3 {
+        while broker.open_topics().await.iter().map(|portion| portion.count()).sum::<usize>() > 3 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

@@ -323,7 +323,9 @@ impl Topic {
             TopicRequest::Close { reply } => self.close(reply, turn),
             TopicRequest::Touch { reply } => drop(reply.send(Ok(()))),
             TopicRequest::IsIdle { reply } => drop(reply.send(Ok(self.is_idle()))),
-            TopicRequest::Stats { detail, reply } => drop(reply.send(Ok(Box::new(self.stats(detail, turn))))),
+            TopicRequest::Stats { detail, reply } => {
+                drop(reply.send(Ok(Box::new(self.stats(detail, turn.env, turn.now)))))
+            }
             TopicRequest::InternalStats { reply } => drop(reply.send(Ok(Box::new(self.internal_stats())))),
             TopicRequest::Subscriptions { reply } => {
                 let mut names: Vec<String> = self.consuming.subscriptions.keys().map(|name| name.to_string()).collect();

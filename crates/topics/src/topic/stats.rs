@@ -10,11 +10,11 @@ use super::backlog_quota::bytes_behind;
 use super::followers::is_reserved;
 use super::rates::{Rates, Window};
 use super::storing::Storing;
-use super::{Topic, Turn};
+use super::{Env, Topic};
 use crate::consuming::SubscriptionType;
 use crate::stats::{
     ConsumerMetrics, ConsumerStats, CursorStats, LedgerStats, LogStats, MetricsDetail, ProducerMetrics, PublisherStats,
-    StatsDetail, SubscriptionMetrics, SubscriptionStats, TopicInternalStats, TopicMetrics, TopicStats,
+    StatsDetail, SubscriptionMetrics, SubscriptionStats, TopicInternalStats, TopicLoad, TopicMetrics, TopicStats,
 };
 use crate::subscription::{Consumer, KeyShares, Subscription};
 
@@ -105,7 +105,18 @@ impl Topic {
         self.ledger.managed().is_none().then_some(dropped.per_second)
     }
 
-    pub(super) fn stats(&self, detail: StatsDetail, turn: &Turn<'_>) -> TopicStats {
+    pub(crate) fn load(&self, env: &Env, now: Now) -> TopicLoad {
+        let stats = self.stats(StatsDetail::default(), env, now);
+        let unacked = |name: &String| self.ledger.backlog_entries(self.consuming.subscriptions[name.as_str()].cursor);
+        TopicLoad {
+            topic: self.name.clone(),
+            pending_adds: self.ledger.stats().pending_adds as u64,
+            unacked_entries: stats.subscriptions.keys().map(unacked).collect(),
+            stats,
+        }
+    }
+
+    pub(super) fn stats(&self, detail: StatsDetail, env: &Env, now: Now) -> TopicStats {
         let storage = self.ledger.stats();
         let (messages_out, bytes_out) = self.out_counters();
         let rates = self.measures.rates.per_second();
@@ -116,9 +127,9 @@ impl Topic {
             .map(|(name, subscription)| (name.to_string(), self.subscription_stats(subscription, &storage, detail)))
             .collect();
         let slowest = self.slowest();
-        let backlog_quota = self.quota_metrics(&storage, turn.now);
+        let backlog_quota = self.quota_metrics(&storage, now);
         let mut publishers: Vec<PublisherStats> = Vec::new();
-        if turn.env.config.expose_publisher_stats && detail.publishers {
+        if env.config.expose_publisher_stats && detail.publishers {
             publishers.extend(self.publishing.producers.values().map(|producer| {
                 let [messages, bytes, chunks] = producer.rates.per_second();
                 PublisherStats {
@@ -184,7 +195,7 @@ impl Topic {
             aborted_txn_count: transactions.aborted,
             committed_txn_count: transactions.committed,
             compaction: self.followers.compaction.stats(),
-            owner_broker: turn.env.config.broker_id.clone(),
+            owner_broker: env.config.broker_id.clone(),
             publish_rate_limited_times: self.publish_waits(),
             ..TopicStats::default()
         }
@@ -338,7 +349,7 @@ impl Topic {
             backlog_size: self.slowest().map_or(0, |(_, position)| bytes_behind(&storage.ledgers, position)),
             backlog_quota: self.quota_metrics(&storage, now),
             cached_bytes: storage.cached_bytes as u64,
-            storage: self.measures.storing.as_ref().map(|storing| *storing.last()),
+            storage: self.measures.storing.as_ref().map(|storing| Box::new(*storing.last())),
             transactions: self.transaction_counts(),
             subscription_metrics,
             producer_metrics,
