@@ -21,6 +21,7 @@ of Apache Pulsar and BookKeeper, so their dashboards work; names that begin with
 | `exposeConsumerLevelMetricsInPrometheus=true` | adds the series with `consumer_name` |
 | `exposeProducerLevelMetricsInPrometheus=true` | adds the series with `producer_name` |
 | `exposeBundlesMetricsInPrometheus=true` | adds the series with `bundle` |
+| `authenticationEnabled=true` | adds the counters `pulsar_authentication_success_total` and `…_failures_total` by `provider_name` and `auth_method`; reasons are in the log |
 | `statsUpdateFrequencyInSecs` | the window of rates and of the `…_le_…` ranges |
 
 As in the original, some series that only grow are typed as gauges. `hulse broker` has no `hulse_log_…` series: its bookies have the log.

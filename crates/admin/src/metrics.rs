@@ -22,6 +22,7 @@ use broker::stats::{
     ConsumerMetrics, MetricsDetail, PUBLISH_US, Publishes, QuotaChecks, SubscriptionMetrics, TopicMetrics,
 };
 use bytes::Bytes;
+use identity::Authenticator;
 
 use crate::Admin;
 use crate::rights::{Routes, get};
@@ -89,6 +90,9 @@ async fn scrape(State(admin): State<Admin>) -> Response {
         page.value(sample.name, &labels, Number::Real(sample.value));
     }
     page.version(settings.version);
+    if let Some(authentication) = &settings.authentication {
+        page.authentication(&authentication.authenticator);
+    }
     page.broker(&sums.broker);
     page.cache(&sums.broker);
     page.publishes(&broker.publishes().await);
@@ -235,6 +239,18 @@ impl Page {
         // Dashboards fill their menus of brokers from it.
         self.family("jvm_info", "gauge");
         self.value("jvm_info", &[("runtime", "hulse")], Number::Whole(1));
+    }
+
+    fn authentication(&mut self, authenticator: &Authenticator) {
+        for (name, is_success) in
+            [("pulsar_authentication_success_total", true), ("pulsar_authentication_failures_total", false)]
+        {
+            self.family(name, "counter");
+            for one in authenticator.verdicts() {
+                let count = if is_success { one.accepted } else { one.refused };
+                self.value(name, &[("provider_name", one.provider), ("auth_method", one.method)], count.into());
+            }
+        }
     }
 
     fn broker(&mut self, Sum { topics, metrics: sum }: &Sum) {

@@ -1,7 +1,9 @@
 //! The ways that are switched on, and which of them is asked.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::SystemTime;
 
 use tracing::info;
@@ -32,8 +34,26 @@ pub struct Authenticator {
     inner: Arc<Inner>,
 }
 
+/// How often a provider has had the last word, since the start.
+#[derive(Clone, Copy, Debug)]
+pub struct Verdicts {
+    /// The original's class, without its package.
+    pub provider: &'static str,
+    pub method: &'static str,
+    pub accepted: u64,
+    pub refused: u64,
+}
+
+#[derive(Default)]
+struct Counts {
+    accepted: AtomicU64,
+    refused: AtomicU64,
+}
+
 struct Inner {
     providers: Vec<Provider>,
+    /// By class and method of those.
+    counts: BTreeMap<(&'static str, &'static str), Counts>,
     anonymous: Option<Identity>,
     proxies: ProxySettings,
 }
@@ -62,6 +82,15 @@ impl Provider {
             _ => Err(unsupported(
                 "there is no such provider here; those of Pulsar for tokens, basic authentication, TLS and OpenID Connect are supported, by their class names",
             )),
+        }
+    }
+
+    fn class(&self) -> &'static str {
+        match self {
+            Self::Token(_) => "AuthenticationProviderToken",
+            Self::Basic(_) => "AuthenticationProviderBasic",
+            Self::Tls => "AuthenticationProviderTls",
+            Self::OpenId(_) => "AuthenticationProviderOpenID",
         }
     }
 
@@ -103,6 +132,7 @@ impl Authenticator {
         info!(?methods, anonymous, "clients have to authenticate");
         Ok(Self {
             inner: Arc::new(Inner {
+                counts: providers.iter().map(|one| ((one.class(), one.method()), Counts::default())).collect(),
                 providers,
                 anonymous: anonymous.map(Identity::lasting),
                 proxies: settings.proxies.clone(),
@@ -154,15 +184,30 @@ impl Authenticator {
         }
         let mut refused = None;
         for provider in self.inner.providers.iter().filter(|provider| provider.method() == presented.method) {
+            let counts = &self.inner.counts[&(provider.class(), provider.method())];
             match provider.authenticate(presented).await {
-                Ok(identity) => return Ok(identity),
-                Err(reason) => refused = Some(reason),
+                Ok(identity) => {
+                    counts.accepted.fetch_add(1, Relaxed);
+                    return Ok(identity);
+                }
+                Err(reason) => refused = Some((reason, counts)),
             }
         }
-        Err(refused.unwrap_or_else(|| {
+        let Some((reason, counts)) = refused else {
             let method: String = presented.method.chars().take(32).collect();
-            Refused::new(format!("no provider for the method `{}`", method.escape_debug()))
-        }))
+            return Err(Refused::new(format!("no provider for the method `{}`", method.escape_debug())));
+        };
+        counts.refused.fetch_add(1, Relaxed);
+        Err(reason)
+    }
+
+    pub fn verdicts(&self) -> impl Iterator<Item = Verdicts> {
+        self.inner.counts.iter().map(|(&(provider, method), counts)| Verdicts {
+            provider,
+            method,
+            accepted: counts.accepted.load(Relaxed),
+            refused: counts.refused.load(Relaxed),
+        })
     }
 
     fn knows(&self, method: &str) -> bool {

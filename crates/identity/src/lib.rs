@@ -22,7 +22,7 @@ mod token;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-pub use authenticator::{Authenticator, Settings};
+pub use authenticator::{Authenticator, Settings, Verdicts};
 pub use open_id::{OpenIdSettings, Upkeep};
 pub use proxies::{OwnName, ProxySettings};
 pub use source::BadSource;

@@ -123,3 +123,18 @@ fn what_is_open_to_everybody() {
         });
     }
 }
+
+#[test]
+fn verdicts_are_counted() {
+    on_stage(BrokerConfig::default(), guarded(None, false), async |stage| {
+        for token in [token("a"), token("b"), "wrong".to_owned()] {
+            let request = request("/admin/v2/clusters", &[("Authorization", &format!("Bearer {token}"))]);
+            service(stage.admin.clone()).oneshot(request).await.unwrap();
+        }
+        let (_, page) = stage.ask("GET /metrics/").await;
+        let labels = r#"{cluster="standalone",provider_name="AuthenticationProviderToken",auth_method="token"}"#;
+        for (name, count) in [("success", 2), ("failures", 1)] {
+            assert!(page.contains(&format!("pulsar_authentication_{name}_total{labels} {count}\n")), "{page}");
+        }
+    });
+}
