@@ -237,3 +237,20 @@ def test_tls_and_certificates_on_both_sides(configured, proxied, tmp_path):
         tenants(user)
     proxy.stop()
     assert [line.split()[1].split(":")[0] for line in proxy.process.stdout] == ["pulsar+ssl", "https"]
+
+
+def test_super_users_see_the_connections(guarded, proxied):
+    server = guarded(authorizationEnabled="true", superUserRoles="admin,proxy", proxyRoles="proxy")
+    proxy = proxied(server, **asking(server))
+    broker = server.url.removeprefix("pulsar://")
+    peer = connect(proxy, field(5, "token") + field(3, token("alice")) + field(6, broker))
+    assert peer.read()[0] == CONNECTED
+
+    def page(role, name="connections"):
+        return ask(proxy, f"/proxy-stats/{name}", Authorization=f"Bearer {token(role)}")
+
+    ends = {"clientAddress": "%s:%d" % peer.socket.getsockname(), "brokerAddress": broker}
+    assert json.loads(page("admin")[1]) == [ends | {"requestRate": 0, "byteRate": 0}]
+    assert [ask(proxy, "/proxy-stats/connections")[0], page("alice")[0], page("admin", "topics")[0]] == [401, 401, 412]
+    peer.close()
+    until(lambda: page("admin") == (200, "[]"), what="the end of the connection")

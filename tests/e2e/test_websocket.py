@@ -65,6 +65,21 @@ def test_messages_go_in_and_out(server):
     reader.close()
 
 
+def test_open_sessions_are_listed(server):
+    sending, receiving = WebSocket(server, f"/ws/v2/producer/{TOPIC}t"), consumer(server, "t", "s", "&subscriptionType=Shared")
+    sending.send({"payload": encoded("one")})
+    assert sending.receive()["result"] == "ok" and payload(receiving.receive()) == "one"
+    sender, receiver = ({"remoteConnection": "/%s:%d" % one.socket.getsockname()} for one in (sending, receiving))
+    receiver |= {"subscriptionName": "s", "subscriptionType": "Shared", "subscriptionMode": "Durable"}
+    expected = {"producerStats": [sender | {"numberOfMsgPublished": 1}], "consumerStats": [receiver | {"numberOfMsgDelivered": 1}]}
+    assert server.get(f"/admin/v2/proxy-stats/{TOPIC}t/stats") == expected
+    assert server.get("/admin/v2/proxy-stats/stats") == {"persistent://public/default/t": expected}
+    assert [group["dimensions"] for group in server.get("/admin/v2/proxy-stats/metrics")] == [{"namespace": "public/default"}]
+    sending.close()
+    receiving.close()
+    until(lambda: server.get("/admin/v2/proxy-stats/stats") == {}, what="the end of the sessions")
+
+
 def test_what_is_given_back_comes_again_and_ends_with_the_dead_letters(server):
     produce(server, "t", ["bad"])
     receiving = consumer(server, "t", "s", "&subscriptionType=Shared&negativeAckRedeliveryDelay=10&maxRedeliverCount=1")

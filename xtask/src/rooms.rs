@@ -72,9 +72,9 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("native", &["tls", "seats", "pulsar-proto", "identity", "access", "rates", "broker"]),
-    ("websocket", &["pulsar-proto", "client", "broker-types"]),
+    ("websocket", &["pulsar-proto", "client", "rates", "broker-types"]),
     ("admin", &["http-port", "pulsar-proto", "https", "identity", "access", "broker", "websocket"]),
-    ("proxy", &["tls", "seats", "http-port", "pulsar-proto", "identity", "client", "metadata"]),
+    ("proxy", &["tls", "seats", "rates", "http-port", "pulsar-proto", "identity", "client", "metadata"]),
     ("hulse", ALL),
     ("sim", ALL),
 ];

@@ -80,12 +80,9 @@ pub(crate) fn of_namespaces() -> Routes {
 }
 
 /// Below `/admin/v2`: statistics that nobody keeps.
-const STATISTICS: [(&str, &str); 7] = [
+const STATISTICS: [(&str, &str); 4] = [
     ("broker-stats/allocator-stats/{allocator}", "statistics of Netty's allocators are"),
     ("broker-stats/mbeans", "Java's management beans are"),
     ("broker-stats/bookieops", "counts of pending operations on ledgers are"),
     ("broker-stats/broker-resource-availability/{tenant}/{namespace}", "load balancing is"),
-    ("proxy-stats/metrics", "statistics of WebSockets are"),
-    ("proxy-stats/stats", "statistics of WebSockets are"),
-    ("proxy-stats/{domain}/{tenant}/{namespace}/{topic}/stats", "statistics of WebSockets are"),
 ];

@@ -212,6 +212,7 @@ fn routes() -> Routes {
         .nest("/admin/v2/resourcegroups", resource_groups::routes())
         .nest("/admin/v2/resource-quotas", resource_quotas::routes())
         .nest(transactions::ROOT, transactions::routes())
+        .nest("/admin/v2/proxy-stats", sockets::stats_routes())
         .nest("/ws", sockets::routes())
         .merge(absent::routes())
         .merge(packages::routes())

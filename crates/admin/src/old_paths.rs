@@ -25,6 +25,8 @@ const PATHS: &[(&str, &str)] = &[
     ("/admin/non-persistent/{}/{}/{}*", "/admin/v2/non-persistent/{}/{}%2F{}*"),
     ("/admin/schemas/{}/{}/{}*", "/admin/v2/schemas/{}/{}%2F{}*"),
     ("/admin/resource-quotas/{}/{}/{}*", "/admin/v2/resource-quotas/{}/{}%2F{}*"),
+    ("/admin/proxy-stats/{}", "/admin/v2/proxy-stats/{}"),
+    ("/admin/proxy-stats/{}/{}/{}*", "/admin/v2/proxy-stats/persistent/{}/{}%2F{}*"),
     ("/lookup/v2/destination/{}/{}/{}/{}*", "/lookup/v2/topic/{}/{}/{}%2F{}*"),
 ];
 

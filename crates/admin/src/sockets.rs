@@ -8,16 +8,17 @@ use std::time::{Duration, SystemTime};
 
 use access::{Caller, Right, TopicOperation};
 use axum::extract::ws::WebSocketUpgrade;
-use axum::extract::{FromRequestParts, Query};
+use axum::extract::{FromRequestParts, Query, State};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use broker::door::{Broker, NotLetIn, Object, TopicName};
 use identity::Identity;
 use tokio::sync::watch;
-use websocket::{Parameters, Refused, Visit};
+use websocket::{Parameters, Refused, Visit, WebSockets};
 
 use crate::Admin;
 use crate::path::Found;
+use crate::reply::{self, Answer, Refusal};
 use crate::rights::{Routes, get};
 
 const PRODUCE: Right = Right::Topic(TopicOperation::Produce);
@@ -33,6 +34,28 @@ pub(crate) fn routes() -> Routes {
         .route("/v2/consumer/{domain}/{tenant}/{namespace}/{topic}/{subscription}", get(CONSUME, consume))
         // Its topics stand behind the question mark.
         .route("/v3/consumer/{subscription}", get(Right::Open, consume_several))
+}
+
+/// Below `/admin/v2/proxy-stats`: the sessions of this broker, wherever their topics are.
+pub(crate) fn stats_routes() -> Routes {
+    Routes::new().route("/metrics", get(Right::SuperUser, metrics)).route("/stats", get(Right::SuperUser, stats)).route(
+        "/{domain}/{tenant}/{namespace}/{topic}/stats",
+        get(Right::Topic(TopicOperation::Lookup), stats_of_topic),
+    )
+}
+
+async fn metrics(State(admin): State<Admin>) -> Answer {
+    reply::json(admin.sockets.as_ref().map(WebSockets::metrics).unwrap_or_default())
+}
+
+async fn stats(State(admin): State<Admin>) -> Answer {
+    reply::json(admin.sockets.as_ref().map(WebSockets::stats).unwrap_or_default())
+}
+
+async fn stats_of_topic(State(admin): State<Admin>, found: Found) -> Answer {
+    let topic = found.topic()?;
+    let sessions = admin.sockets.and_then(|sockets| sockets.stats().remove(topic.as_str()));
+    reply::json(sessions.ok_or_else(|| Refusal::not_found("the topic has no WebSocket on this broker"))?)
 }
 
 async fn produce(asking: Asking) -> Result<Response, Refused> {
@@ -116,6 +139,7 @@ impl Asking {
             NotLetIn::Denied(_) => Refused::not_authorized(),
             NotLetIn::Undecided(error) => Refused::undecided(&error),
         })?;
+        let from = caller.address();
         let dismissal = Box::pin(async move {
             // Either is reason enough.
             tokio::select! {
@@ -123,7 +147,7 @@ impl Asking {
                 () = time_of(expires) => "Credentials have expired",
             }
         });
-        Ok(Visit { sockets, parameters, upgrade, dismissal })
+        Ok(Visit { sockets, parameters, upgrade, dismissal, from })
     }
 }
 

@@ -79,7 +79,7 @@ pub(crate) async fn accept(listener: Listener, shared: Arc<Shared>, runtimes: Ve
         let (shared, tls) = (Arc::clone(&shared), listener.tls.clone());
         let serving = async move {
             shared.counters.opened.add(1);
-            if let Err(error) = serve(socket, tls, seat, &shared).await {
+            if let Err(error) = serve(socket, peer, tls, seat, &shared).await {
                 debug!(%error, "the connection has failed");
             }
             shared.counters.closed.add(1);
@@ -92,6 +92,7 @@ pub(crate) async fn accept(listener: Listener, shared: Arc<Shared>, runtimes: Ve
 
 async fn serve(
     socket: std::net::TcpStream,
+    peer: std::net::SocketAddr,
     tls: Option<ServerTls>,
     (seat, replaced): (Seat, Replaced),
     shared: &Shared,
@@ -113,8 +114,9 @@ async fn serve(
     match introduced {
         Ok(_) if !seat.begin() => Ok(()),
         Ok(((broker, welcome), guest)) => {
+            let sent = shared.connections.begin(peer, guest.connect.proxy_to_broker_url());
             timeout(HANDSHAKE_TIME, client.say(welcome)).await??;
-            if let Err(reason) = relay::run(shared, guest, client, broker).await {
+            if let Err(reason) = relay::run(shared, guest, client, broker, sent).await {
                 info!(reason, "a client was sent away");
             }
             Ok(())

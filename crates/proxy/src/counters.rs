@@ -1,8 +1,49 @@
-//! What `/metrics` tells, by the original's names.
+//! What `/metrics` and `/proxy-stats` tell, by the original's names.
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rates::{TALLY_WINDOW, Tallies, Tally};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
 use crate::Sample;
+
+/// Connections to a broker that the client has named.
+pub(crate) struct Connections {
+    tallies: Tallies<Ends, 2>,
+    origin: Instant,
+}
+
+/// Client and broker.
+type Ends = (SocketAddr, String);
+
+/// Frames and bytes that a client has sent.
+pub(crate) type Sent = Tally<Ends, 2>;
+
+impl Connections {
+    pub(crate) fn new() -> Self {
+        Self { tallies: Tallies::default(), origin: Instant::now() }
+    }
+
+    /// `None`: no broker is named; the connection is one for lookups.
+    pub(crate) fn begin(&self, client: SocketAddr, broker: &str) -> Option<Sent> {
+        (!broker.is_empty()).then(|| self.tallies.begin((client, broker.to_owned())))
+    }
+
+    pub(crate) fn count(&self, sent: &Sent, frames: u64, bytes: usize) {
+        sent.add(self.origin.elapsed(), [frames, bytes as u64]);
+    }
+
+    pub(crate) fn page(&self) -> Value {
+        let all = self.tallies.read(self.origin.elapsed()).into_iter();
+        all.map(|((client, broker), counts)| {
+            let [frames, bytes] = counts.recent.map(|count| count as f64 / TALLY_WINDOW.as_secs_f64());
+            json!({ "requestRate": frames, "byteRate": bytes, "clientAddress": client, "brokerAddress": broker })
+        })
+        .collect()
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct Counters {

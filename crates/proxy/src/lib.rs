@@ -35,7 +35,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::brokers::Brokers;
-use crate::counters::Counters;
+use crate::counters::{Connections, Counters};
 
 pub use allowed::{Allowed, Hosts, Networks, PortRanges};
 pub use http_port::Listener;
@@ -105,6 +105,7 @@ struct Shared {
     seats: Seats,
     lookups: Semaphore,
     counters: Counters,
+    connections: Connections,
 }
 
 /// How long requests over HTTP that are under way may hold up the end.
@@ -138,6 +139,7 @@ impl Proxy {
             seats: Seats::new(settings.connections),
             lookups: Semaphore::new(settings.max_lookups),
             counters: Counters::default(),
+            connections: Connections::new(),
             settings,
         });
         let mut tasks = JoinSet::new();

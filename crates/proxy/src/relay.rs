@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::binary::{Guest, Refusal};
 use crate::brokers::DialError;
+use crate::counters::Sent;
 use crate::frames::{Frames, Step};
 use crate::link::{Link, Stream, decoder, encoded};
 use crate::renewal::{Effect, Event, Renewal, due};
@@ -60,6 +61,7 @@ struct Relay<'a> {
     to_client: mpsc::Sender<BytesMut>,
     redirected: Notify,
     end_moved: Notify,
+    sent: Option<Sent>,
 }
 
 struct State<'a> {
@@ -81,7 +83,13 @@ struct Lookup<'a> {
 }
 
 /// Until either side ends.
-pub(crate) async fn run(shared: &Shared, guest: Guest, client: Link, broker: Link) -> Result<(), Breach> {
+pub(crate) async fn run(
+    shared: &Shared,
+    guest: Guest,
+    client: Link,
+    broker: Link,
+    sent: Option<Sent>,
+) -> Result<(), Breach> {
     let renews = guest.connect.feature_flags.is_some_and(|flags| flags.supports_auth_refresh());
     let lead =
         shared.settings.authentication.as_ref().filter(|_| renews).map_or(Duration::ZERO, |one| one.renewal_time);
@@ -93,8 +101,14 @@ pub(crate) async fn run(shared: &Shared, guest: Guest, client: Link, broker: Lin
         redirects: Vec::new(),
     };
     let (to_client, own) = mpsc::channel(16);
-    let relay =
-        Relay { shared, state: Mutex::new(state), to_client, redirected: Notify::new(), end_moved: Notify::new() };
+    let relay = Relay {
+        shared,
+        state: Mutex::new(state),
+        to_client,
+        redirected: Notify::new(),
+        end_moved: Notify::new(),
+        sent,
+    };
     let (from_client, to_client) = tokio::io::split(client.stream);
     let (from_broker, to_broker) = tokio::io::split(broker.stream);
     let mut up = Box::pin(relay.carry(Side::Client, from_client, client.buffer, to_broker, None));
@@ -133,6 +147,9 @@ impl Relay<'_> {
                 Step::Pass { bytes, frames } => {
                     counters.frames.add(frames);
                     counters.bytes.add(bytes as u64);
+                    if let (Side::Client, Some(sent)) = (side, &self.sent) {
+                        self.shared.connections.count(sent, frames, bytes);
+                    }
                     is_heard = write(&mut to, &buffer[..bytes]).await;
                     buffer.advance(bytes);
                     continue;

@@ -95,7 +95,13 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
             return Ok(shared.counters.page(&(settings.process_samples)()).into_response());
         }
         Some("proxy-stats") => {
-            return refuse(StatusCode::NOT_IMPLEMENTED, "statistics of single connections are not supported yet");
+            return match (&head.method, path.trim_end_matches('/')) {
+                (&Method::GET, "/proxy-stats/connections") => connections(shared, headers).await,
+                (&Method::GET, "/proxy-stats/topics") => {
+                    refuse(StatusCode::PRECONDITION_FAILED, "Proxy doesn't have logging level 2")
+                }
+                _ => refuse(StatusCode::NOT_IMPLEMENTED, "looking into frames (proxyLogLevel) is not supported yet"),
+            };
         }
         Some("ws") if !settings.web_sockets => {
             return refuse(StatusCode::NOT_FOUND, "this proxy passes no WebSockets on (webSocketServiceEnabled)");
@@ -123,6 +129,21 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
         None => *answer.headers_mut() = end_to_end(answer.headers()),
     }
     Ok(answer.map(|body| in_pieces(body, settings.http_timeout)))
+}
+
+/// For super-users. Only brokers know who is one: the client has to be allowed a page of theirs that takes the same right.
+async fn connections(shared: &Shared, mut headers: HeaderMap) -> Result<Response, Refusal> {
+    headers.remove(header::CONTENT_LENGTH);
+    let path = "/admin/v2/broker-stats/load-report".to_owned();
+    let errand = Errand { method: Method::GET, path, headers, body: Bytes::new() };
+    let status = match timeout(shared.settings.http_timeout, pass_on(shared, errand)).await {
+        Ok(answer) => answer?.status(),
+        Err(_) => StatusCode::GATEWAY_TIMEOUT,
+    };
+    if !status.is_success() {
+        return Err(Refusal(status, "no broker has confirmed super-user access".to_owned()));
+    }
+    Ok(([(header::CONTENT_TYPE, "application/json")], shared.connections.page().to_string()).into_response())
 }
 
 /// Finds out who asks, and says so in `headers`. A token or password goes on to the broker, as through the original's proxy; for

@@ -20,6 +20,7 @@ use crate::Refused;
 use crate::frames::{self, Command, Delivery, EndOfTopic};
 use crate::parameters::{BadParameter, Parameters};
 use crate::session::{Over, Session, now};
+use crate::stats::Passed;
 
 /// The most messages that a session may have without an answer.
 const MAX_PENDING: u32 = 1000;
@@ -240,6 +241,7 @@ impl Consuming {
                 Held { id: message.id(), back_at, is_answered: false, last_try: is_last.then(|| message.clone()) };
             self.held.insert(delivery.message_id.clone(), held);
         }
+        session.count(Passed::Delivered { bytes: message.payload.len() });
         session.send(&delivery).await
     }
 
@@ -265,6 +267,7 @@ impl Consuming {
                     && let Source::Subscription(consumer) = &self.source
                 {
                     ended(consumer.acknowledge(id))?;
+                    session.count(Passed::Acknowledged);
                 }
             }
             Command::GiveBack(id) => {

@@ -9,7 +9,10 @@ mod frames;
 mod parameters;
 mod producing;
 mod session;
+mod stats;
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +20,9 @@ use std::time::Duration;
 use axum::extract::ws::{WebSocket, WebSocketUpgrade};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use broker_types::since_start;
 use client::{Client, ConnectError, OpenError, RequestError};
+use pulsar_proto::TopicName;
 use pulsar_proto::proto::ServerError;
 use tokio::sync::watch;
 
@@ -25,6 +30,8 @@ pub use crate::consuming::dead_letter_topic;
 use crate::parameters::BadParameter;
 pub use crate::parameters::Parameters;
 use crate::session::Session;
+pub use crate::stats::TopicSessions;
+use crate::stats::{Sessions, Subscribed, Visitor};
 
 /// The settings of this room. The names of the published keys are in each field's documentation.
 #[derive(Clone, Copy, Debug)]
@@ -44,12 +51,23 @@ pub struct WebSockets {
     settings: Settings,
     /// Says when the sessions have to end; each has a receiver.
     stop: Arc<watch::Sender<bool>>,
+    sessions: Arc<Sessions>,
 }
 
 impl WebSockets {
     /// `client`: for all sessions together.
     pub fn new(client: Client, settings: Settings) -> Self {
-        Self { client, settings, stop: Arc::new(watch::Sender::new(false)) }
+        Self { client, settings, stop: Arc::new(watch::Sender::new(false)), sessions: Arc::default() }
+    }
+
+    /// The sessions that are open, by topic.
+    pub fn stats(&self) -> BTreeMap<String, TopicSessions> {
+        stats::by_topic(&self.sessions, since_start())
+    }
+
+    /// What has passed through them in the last whole minute: a group for each namespace.
+    pub fn metrics(&self) -> Vec<serde_json::Value> {
+        stats::by_namespace(&self.sessions, since_start())
     }
 
     /// Ends all sessions, after they have been told what became of their messages.
@@ -66,6 +84,7 @@ pub struct Visit {
     pub parameters: Parameters,
     pub upgrade: WebSocketUpgrade,
     pub dismissal: Dismissal,
+    pub from: Option<SocketAddr>,
 }
 
 /// Ends when he may not stay any longer, with the reason that he is told.
@@ -73,31 +92,44 @@ pub type Dismissal = Pin<Box<dyn Future<Output = &'static str> + Send>>;
 
 impl Visit {
     pub async fn produce(self, topic: &str) -> Result<Response, Refused> {
+        let visitor = self.visitor(topic, None)?;
         let producing = producing::open(&self.sockets.client, topic, &self.parameters).await?;
-        Ok(self.accept(|session| producing::run(producing, session)))
+        Ok(self.accept(visitor, |session| producing::run(producing, session)))
     }
 
     /// Writes to the [`dead_letter_topic`], too.
     pub async fn consume(self, topics: Vec<String>, subscription: &str) -> Result<Response, Refused> {
         self.parameters.without(&["topicsPattern"])?;
+        let chosen = |name, default| self.parameters.text(name).unwrap_or(default).to_owned();
+        let (kind, mode) = (chosen("subscriptionType", "Exclusive"), chosen("subscriptionMode", "Durable"));
+        let subscribed = Subscribed { name: Some(subscription.to_owned()), kind, mode };
+        let visitor = self.visitor(topics.first().ok_or(OpenError::NoTopic)?, Some(subscribed))?;
         let consuming = consuming::subscribe(&self.sockets.client, topics, subscription, &self.parameters).await?;
-        Ok(self.accept(|session| consuming::run(consuming, session)))
+        Ok(self.accept(visitor, |session| consuming::run(consuming, session)))
     }
 
     pub async fn read(self, topic: &str) -> Result<Response, Refused> {
+        let subscribed = Subscribed { name: None, kind: "Exclusive".to_owned(), mode: "NonDurable".to_owned() };
+        let visitor = self.visitor(topic, Some(subscribed))?;
         let consuming = consuming::read(&self.sockets.client, topic, &self.parameters).await?;
-        Ok(self.accept(|session| consuming::run(consuming, session)))
+        Ok(self.accept(visitor, |session| consuming::run(consuming, session)))
+    }
+
+    fn visitor(&self, topic: &str, subscription: Option<Subscribed>) -> Result<Visitor, Refused> {
+        let topic = TopicName::parse(topic).map_err(|error| Refused::parameter(&error))?;
+        Ok(Visitor { topic, from: self.from, subscription })
     }
 
     /// `serve`: until either side ends it.
-    fn accept<F>(self, serve: impl FnOnce(Session) -> F + Send + 'static) -> Response
+    fn accept<F>(self, visitor: Visitor, serve: impl FnOnce(Session) -> F + Send + 'static) -> Response
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let Self { sockets, upgrade, dismissal, .. } = self;
         let (settings, stop) = (sockets.settings, sockets.stop.subscribe());
         let upgrade = upgrade.max_message_size(settings.max_frame_bytes).max_frame_size(settings.max_frame_bytes);
-        upgrade.on_upgrade(move |socket: WebSocket| serve(Session::new(socket, &settings, stop, dismissal)))
+        let tally = sockets.sessions.begin(visitor);
+        upgrade.on_upgrade(move |socket: WebSocket| serve(Session::new(socket, &settings, stop, dismissal, tally)))
     }
 }
 

@@ -13,6 +13,7 @@ use crate::Refused;
 use crate::frames::{self, Answer, Fault};
 use crate::parameters::{BadParameter, Parameters};
 use crate::session::{Over, Session};
+use crate::stats::Passed;
 
 pub(crate) struct Producing {
     producer: Producer,
@@ -134,6 +135,7 @@ impl Producing {
         match self.producer.queue(message).await {
             Ok(_) => Ok(()),
             Err(error) => {
+                session.count(Passed::Failed { messages: 1 });
                 let context = self.waiting.pop_back().and_then(|waiting| waiting.context);
                 session.send(&failure(&error, context)).await
             }
@@ -141,6 +143,12 @@ impl Producing {
     }
 
     async fn answer(&mut self, receipt: &Receipt, session: &mut Session) -> Result<(), Over> {
+        let Receipt { messages, bytes, .. } = *receipt;
+        session.count(if receipt.outcome.is_ok() {
+            Passed::Published { messages, bytes }
+        } else {
+            Passed::Failed { messages }
+        });
         for (index, (tag, _)) in receipt.tags.iter().enumerate() {
             // One after the other in each partition, so it is near the front.
             let Some(at) = self.waiting.iter().position(|waiting| waiting.tag == *tag) else { continue };

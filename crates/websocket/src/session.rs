@@ -8,6 +8,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::stats::{Passed, SessionTally};
 use crate::{Dismissal, Settings};
 
 /// Once a session has to end, a frame that the other side does not take within it is the last.
@@ -26,6 +27,7 @@ pub(crate) struct Session {
     last_frame: Instant,
     next_ping: Option<Instant>,
     ending: Ending,
+    tally: SessionTally,
 }
 
 /// What ends a session from this side.
@@ -45,6 +47,7 @@ impl Session {
         settings: &Settings,
         stop: watch::Receiver<bool>,
         dismissal: Dismissal,
+        tally: SessionTally,
     ) -> Self {
         let now = now();
         Self {
@@ -54,7 +57,12 @@ impl Session {
             last_frame: now,
             next_ping: settings.ping_every.map(|every| now + every),
             ending: Ending { stop, dismissal, reason: None },
+            tally,
         }
+    }
+
+    pub(crate) fn count(&self, passed: Passed) {
+        self.tally.add(broker_types::since_start(), passed.amounts());
     }
 
     /// The next text. Nothing is lost when the future is dropped.

@@ -59,6 +59,8 @@ fn topics_of_the_old_form() {
             PUT {t}/t/subscription/s => 204
             GET {t}/t/subscriptions => 200 ["s"]
             GET /admin/schemas/public/standalone/n/t/schema => 404 reason: Schema not found
+            GET /admin/proxy-stats/stats => 200 {}
+            GET /admin/proxy-stats/public/standalone/n/t/stats => 404 reason: the topic has no WebSocket on this broker
             GET /admin/resource-quotas/public/standalone/n/0x00000000_0x40000000 => 200
             GET /lookup/v2/destination/persistent/public/standalone/n/t => 200 {"brokerUrl":"pulsar://localhost:6650","brokerUrlSsl":"","httpUrl":"http://localhost:8080","nativeUrl":"pulsar://localhost:6650"}
             GET /lookup/v2/destination/persistent/public/standalone/n/t/bundle => 200 0x00000000_0x40000000

@@ -1,0 +1,121 @@
+//! The sessions that are open, in the shapes of the original's `proxy-stats`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use pulsar_proto::TopicName;
+use rates::{Tallies, Tally};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// What a session counts, in the order of [`Passed::amounts`]. In spite of their names they are counts of a minute.
+const METRICS: [&str; 6] = [
+    "ns_msg_publish_rate",
+    "ns_byte_publish_rate",
+    "ns_msg_failure_rate",
+    "ns_msg_deliver_rate",
+    "ns_byte_deliver_rate",
+    "ns_msg_ack_rate",
+];
+
+pub(crate) type Sessions = Tallies<Visitor, { METRICS.len() }>;
+pub(crate) type SessionTally = Tally<Visitor, { METRICS.len() }>;
+
+/// The sessions of one topic.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TopicSessions {
+    producer_stats: Vec<Value>,
+    consumer_stats: Vec<Value>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Visitor {
+    /// Of several the first.
+    pub topic: TopicName,
+    pub from: Option<SocketAddr>,
+    /// `None`: he produces.
+    pub subscription: Option<Subscribed>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Subscribed {
+    /// `None`: of a reader.
+    pub name: Option<String>,
+    pub kind: String,
+    pub mode: String,
+}
+
+pub(crate) enum Passed {
+    Published { messages: u32, bytes: usize },
+    Failed { messages: u32 },
+    Delivered { bytes: usize },
+    Acknowledged,
+}
+
+impl Passed {
+    pub(crate) fn amounts(self) -> [u64; METRICS.len()] {
+        match self {
+            Passed::Published { messages, bytes } => [messages.into(), bytes as u64, 0, 0, 0, 0],
+            Passed::Failed { messages } => [0, 0, messages.into(), 0, 0, 0],
+            Passed::Delivered { bytes } => [0, 0, 0, 1, bytes as u64, 0],
+            Passed::Acknowledged => [0, 0, 0, 0, 0, 1],
+        }
+    }
+}
+
+pub(crate) fn by_topic(sessions: &Sessions, now: Duration) -> BTreeMap<String, TopicSessions> {
+    let mut topics: BTreeMap<String, TopicSessions> = BTreeMap::new();
+    for (visitor, counts) in sessions.read(now) {
+        let topic = topics.entry(visitor.topic.to_string()).or_default();
+        let [published, _, _, delivered, ..] = counts.total;
+        // As Java writes an address.
+        let from = visitor.from.map(|address| format!("/{address}"));
+        match visitor.subscription {
+            None => topic.producer_stats.push(json!({ "remoteConnection": from, "numberOfMsgPublished": published })),
+            Some(Subscribed { name, kind, mode }) => topic.consumer_stats.push(json!({
+                "remoteConnection": from,
+                "subscriptionName": name,
+                "subscriptionType": kind,
+                "subscriptionMode": mode,
+                "numberOfMsgDelivered": delivered,
+            })),
+        }
+    }
+    topics
+}
+
+pub(crate) fn by_namespace(sessions: &Sessions, now: Duration) -> Vec<Value> {
+    let mut namespaces: BTreeMap<String, BTreeMap<&str, u64>> = BTreeMap::new();
+    for (visitor, counts) in sessions.read(now) {
+        let sums = namespaces.entry(visitor.topic.namespace_str().to_owned()).or_default();
+        METRICS.into_iter().zip(counts.recent).for_each(|(name, count)| *sums.entry(name).or_default() += count);
+    }
+    namespaces.iter().map(|(name, sums)| json!({ "metrics": sums, "dimensions": { "namespace": name } })).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_minute_is_added_up_by_namespace() {
+        let sessions = Sessions::default();
+        let begin =
+            |topic: &str| sessions.begin(Visitor { topic: topic.parse().unwrap(), from: None, subscription: None });
+        let tallies = ["t/n/a", "t/n/b"].map(begin);
+        for tally in &tallies {
+            for passed in [
+                Passed::Published { messages: 2, bytes: 9 },
+                Passed::Failed { messages: 3 },
+                Passed::Delivered { bytes: 5 },
+            ] {
+                tally.add(Duration::ZERO, passed.amounts());
+            }
+        }
+        tallies[0].add(Duration::ZERO, Passed::Acknowledged.amounts());
+        let [group] = &by_namespace(&sessions, rates::TALLY_WINDOW)[..] else { panic!("one namespace") };
+        assert_eq!(METRICS.map(|name| group["metrics"][name].as_u64().unwrap()), [4, 18, 6, 2, 10, 1]);
+    }
+}
