@@ -8,6 +8,10 @@ use super::{Sum, Sums};
 use crate::Admin;
 use crate::reply::{self, Answer};
 
+/// Of the ranges in [`StorageMetrics`]: milliseconds and bytes.
+const LATENCY_BOUNDS: [f64; 10] = [0.0, 0.5, 1.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 1000.0];
+const SIZE_BOUNDS: [f64; 9] = [0.0, 128.0, 512.0, 1024.0, 2048.0, 4096.0, 16_384.0, 102_400.0, 1_048_576.0];
+
 /// One group for the entry cache, one for connections, and one for each namespace.
 pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
     let mut sums = Sums::default();
@@ -37,7 +41,7 @@ pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
     groups.push(json!({ "metrics": connections, "dimensions": dimensions }));
     for (namespace, Sum { metrics: sum, .. }) in &sums.namespaces {
         let storage = sum.storage.as_deref().unwrap_or(&idle);
-        let metrics = json!({
+        let mut metrics = json!({
             "brk_in_rate": sum.rate_in,
             "brk_in_tp_rate": sum.throughput_in,
             "brk_out_rate": sum.rate_out,
@@ -55,7 +59,45 @@ pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
             "brk_ml_ReadEntriesBytesRate": storage.cached.bytes + storage.fetched.bytes,
             "brk_ml_ReadEntriesOpsCacheMissesRate": storage.fetched.entries,
         });
+        add_writes(&mut metrics, storage);
         groups.push(json!({ "metrics": metrics, "dimensions": { "namespace": namespace } }));
     }
     reply::json(Value::Array(groups))
+}
+
+/// Of the last window: those with `ml` in their names a second, the others in all.
+fn add_writes(metrics: &mut Value, storage: &StorageMetrics) {
+    let per_second = storage.write_rate / storage.entry_bytes.count().max(1) as f64;
+    metrics["brk_ml_AddEntryBytesRate"] = json!(storage.entry_bytes.sum as f64 * per_second);
+    for (name, bounds, counts, factor) in [
+        ("brk_AddEntryLatencyBuckets", &LATENCY_BOUNDS[..], &storage.write_latency_us.counts[..], 1.0),
+        ("brk_ml_AddEntryLatencyBuckets", &LATENCY_BOUNDS, &storage.write_latency_us.counts, per_second),
+        ("brk_ml_EntrySizeBuckets", &SIZE_BOUNDS, &storage.entry_bytes.counts, per_second),
+    ] {
+        let ranges =
+            bounds.windows(2).map(|ends| format!("{:.1}_{:.1}", ends[0], ends[1])).chain(["OVERFLOW".to_owned()]);
+        for (range, count) in ranges.zip(counts) {
+            metrics[format!("{name}_{range}")] = json!(f64::from(*count) * factor);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_are_named_by_their_ends() {
+        let (mut storage, mut metrics) = (StorageMetrics { write_rate: 2.0, ..Default::default() }, json!({}));
+        (storage.write_latency_us.counts[9], storage.entry_bytes.counts[1], storage.entry_bytes.sum) = (8, 8, 1600);
+        add_writes(&mut metrics, &storage);
+        metrics.as_object_mut().unwrap().retain(|_, value| *value != 0.0);
+        let expected = json!({
+            "brk_AddEntryLatencyBuckets_OVERFLOW": 8.0,
+            "brk_ml_AddEntryLatencyBuckets_OVERFLOW": 2.0,
+            "brk_ml_EntrySizeBuckets_128.0_512.0": 2.0,
+            "brk_ml_AddEntryBytesRate": 400.0,
+        });
+        assert_eq!(metrics, expected);
+    }
 }
