@@ -14,6 +14,7 @@ HEAD = """# Metrics
 
 What each process serves at `/metrics`, in Prometheus' text format. A test generates this page from running processes. Names are those
 of Apache Pulsar and BookKeeper, so their dashboards work; names that begin with `hulse_` are our own.
+`cargo xtask dashboards FOLDER…` tells which queries of your Grafana dashboards about brokers return data.
 
 | key of a broker | effect |
 |--|--|

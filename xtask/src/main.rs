@@ -60,6 +60,14 @@ enum Command {
     AdminRequests,
     /// Every verb of pulsar-admin against this server and the original, prepared alike; writes docs/verbs.md
     AdminVerbs,
+    /// Which queries of Grafana dashboards about brokers return data; needs `prometheus`
+    Dashboards {
+        /// With dashboards as *.json
+        #[arg(required = true)]
+        folders: Vec<String>,
+    },
+    /// How long it takes from an archive of `package` to the first message
+    FirstMessage { archive: String },
     /// How long lists and statistics take with 100 000 open topics
     ManyTopics,
     /// Topics are created and deleted, twice: how fast, and whether the memory comes back
@@ -133,6 +141,10 @@ fn main() -> ExitCode {
         Command::Crowd => script("tests/e2e/crowd.py", &[]),
         Command::AdminRequests => script("tests/e2e/admin_requests.py", &[]),
         Command::AdminVerbs => script("tests/e2e/admin_verbs.py", &[]),
+        Command::Dashboards { folders } => {
+            script("tests/e2e/dashboards.py", &folders.iter().map(String::as_str).collect::<Vec<_>>())
+        }
+        Command::FirstMessage { archive } => run::command("python3", &["tests/e2e/first_message.py", &archive], &[]),
         Command::ManyTopics => script("tests/e2e/many_topics.py", &[]),
         Command::Churn { topics } => script("tests/e2e/churn.py", &["--topics", &topics.to_string()]),
         Command::Sim { seeds, seed, brokers, mistakes } => {
