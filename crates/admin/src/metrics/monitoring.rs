@@ -12,7 +12,7 @@ use crate::reply::{self, Answer};
 const LATENCY_BOUNDS: [f64; 10] = [0.0, 0.5, 1.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 1000.0];
 const SIZE_BOUNDS: [f64; 9] = [0.0, 128.0, 512.0, 1024.0, 2048.0, 4096.0, 16_384.0, 102_400.0, 1_048_576.0];
 
-/// One group for the entry cache, one for connections, and one for each namespace.
+/// One group for the entry cache, one for connections, and two for each namespace: its topics, and their storage.
 pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
     let mut sums = Sums::default();
     for portion in admin.broker.open_topics().await {
@@ -51,34 +51,37 @@ pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
             "brk_no_of_subscriptions": sum.subscriptions,
             "brk_no_of_consumers": sum.consumers,
             "brk_msg_backlog": sum.backlog,
+        });
+        add_ranges(&mut metrics, "brk_AddEntryLatencyBuckets", &LATENCY_BOUNDS, &storage.write_latency_us.counts, 1.0);
+        groups.push(json!({ "metrics": metrics, "dimensions": { "namespace": namespace } }));
+        let mut metrics = json!({
             "brk_ml_NumberOfMessagesInBacklog": sum.backlog,
             "brk_ml_StoredMessagesSize": sum.storage_size,
             "brk_ml_AddEntryMessagesRate": storage.write_rate,
             "brk_ml_AddEntrySucceed": storage.write_latency_us.count(),
+            "brk_ml_ReadEntriesSucceeded": storage.read,
             "brk_ml_ReadEntriesRate": storage.cached.entries + storage.fetched.entries,
             "brk_ml_ReadEntriesBytesRate": storage.cached.bytes + storage.fetched.bytes,
             "brk_ml_ReadEntriesOpsCacheMissesRate": storage.fetched.entries,
         });
         add_writes(&mut metrics, storage);
-        groups.push(json!({ "metrics": metrics, "dimensions": { "namespace": namespace } }));
+        groups.push(json!({ "metrics": metrics, "dimensions": { "namespace": format!("{namespace}/persistent") } }));
     }
     reply::json(Value::Array(groups))
 }
 
-/// Of the last window: those with `ml` in their names a second, the others in all.
+/// A second, in the last window.
 fn add_writes(metrics: &mut Value, storage: &StorageMetrics) {
     let per_second = storage.write_rate / storage.entry_bytes.count().max(1) as f64;
     metrics["brk_ml_AddEntryBytesRate"] = json!(storage.entry_bytes.sum as f64 * per_second);
-    for (name, bounds, counts, factor) in [
-        ("brk_AddEntryLatencyBuckets", &LATENCY_BOUNDS[..], &storage.write_latency_us.counts[..], 1.0),
-        ("brk_ml_AddEntryLatencyBuckets", &LATENCY_BOUNDS, &storage.write_latency_us.counts, per_second),
-        ("brk_ml_EntrySizeBuckets", &SIZE_BOUNDS, &storage.entry_bytes.counts, per_second),
-    ] {
-        let ranges =
-            bounds.windows(2).map(|ends| format!("{:.1}_{:.1}", ends[0], ends[1])).chain(["OVERFLOW".to_owned()]);
-        for (range, count) in ranges.zip(counts) {
-            metrics[format!("{name}_{range}")] = json!(f64::from(*count) * factor);
-        }
+    add_ranges(metrics, "brk_ml_AddEntryLatencyBuckets", &LATENCY_BOUNDS, &storage.write_latency_us.counts, per_second);
+    add_ranges(metrics, "brk_ml_EntrySizeBuckets", &SIZE_BOUNDS, &storage.entry_bytes.counts, per_second);
+}
+
+fn add_ranges<const N: usize>(metrics: &mut Value, name: &str, bounds: &[f64; N], counts: &[u32; N], factor: f64) {
+    let ranges = bounds.windows(2).map(|ends| format!("{:.1}_{:.1}", ends[0], ends[1])).chain(["OVERFLOW".to_owned()]);
+    for (range, count) in ranges.zip(counts) {
+        metrics[format!("{name}_{range}")] = json!(f64::from(*count) * factor);
     }
 }
 
@@ -93,7 +96,6 @@ mod tests {
         add_writes(&mut metrics, &storage);
         metrics.as_object_mut().unwrap().retain(|_, value| *value != 0.0);
         let expected = json!({
-            "brk_AddEntryLatencyBuckets_OVERFLOW": 8.0,
             "brk_ml_AddEntryLatencyBuckets_OVERFLOW": 2.0,
             "brk_ml_EntrySizeBuckets_128.0_512.0": 2.0,
             "brk_ml_AddEntryBytesRate": 400.0,

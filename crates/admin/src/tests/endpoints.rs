@@ -190,8 +190,12 @@ fn what_the_rarer_ones_answer() {
             assert_eq!(serde_json::from_str::<Value>(&found).unwrap()["entries"], left);
         }
         let groups = read("broker-stats/metrics").await;
-        let own = groups.as_array().unwrap().iter().find(|group| group["dimensions"]["namespace"] == "public/n");
-        assert_eq!(own.unwrap()["metrics"]["brk_msg_backlog"], 2);
+        for (namespace, name) in
+            [("public/n", "brk_msg_backlog"), ("public/n/persistent", "brk_ml_NumberOfMessagesInBacklog")]
+        {
+            let own = groups.as_array().unwrap().iter().find(|group| group["dimensions"]["namespace"] == namespace);
+            assert_eq!(own.unwrap()["metrics"][name], 2);
+        }
         for (query, count) in
             [("", 3), ("?topics=public/n/p", 2), ("?topics=persistent%253A%252F%252Fpublic%252Fn%252Fx", 1)]
         {
