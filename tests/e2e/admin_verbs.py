@@ -40,27 +40,32 @@ common.protocol.schema.PostSchemaPayload""".split()
 # Their values are measured, or say what is particular to a server.
 MEASURED = "stats|info-internal|get-backlog-size|get-internal-config|list-bookies|transaction-metadata|slow-transactions"
 
-SYSTEM_TOPICS = "the original also lists system topics, which Hulse creates only when it writes to them"
+SYSTEM_TOPICS = "the same but for system topics: Hulse has `__change_events` only once a topic has a policy, and none for snapshots"
 OFFLOAD = "there is no tiered storage: policies of topics are kept without defaults, those of namespaces are refused"
 
 # Differences that are known, and why.
 EXPLAINED = {
-    "broker-stats monitoring-metrics": "cache, connections, rates and sizes; nothing of the JVM, no latency ranges, error counts or load times",
+    "broker-stats monitoring-metrics": "cache, connections, rates, sizes, and ranges of write times and entry sizes; nothing of the JVM or of replication, no errors, health, counts of cached entries, mark-delete rates, or times of loads and single ledgers",
     "brokers get-runtime-config": "the [keys](keys.md) that take effect here",
-    "brokers list-dynamic-config": "fewer keys can change while a broker runs",
+    "brokers list-dynamic-config": (
+        "without keys that have no effect here, and these, which take a restart: `autoSkipNonRecoverableData`, `brokerClientAuthentication…`, "
+        "`brokerClientTlsEnabled`, `exposeBundlesMetricsInPrometheus`, `failureDomainsEnabled`, `maxConcurrentLookupRequest`"
+    ),
     "brokers namespaces": "bundles are owned on demand; the original also holds those of its system topics and of a second heartbeat",
     "brokers shutdown": "both stop; the original may close the connection before it answers",
     "namespaces get-offload-policies": OFFLOAD,
-    "namespaces get-topic-positions": "without system topics",
+    "namespaces get-topic-positions": SYSTEM_TOPICS,
     "namespaces topics": SYSTEM_TOPICS,
-    "resource-quotas get": "always the defaults: there is no load balancing",
-    "topicPolicies set-message-ttl": "with `--global`, `get-message-ttl --applied` shows the value; the original shows the namespace's",
     "topicPolicies set-offload-policies": OFFLOAD,
     "topics list": SYSTEM_TOPICS,
     "topics set-offload-policies": OFFLOAD,
     "transactions buffer-snapshot-internal-stats": "404: buffers are read from the topic's log, not from snapshots",
-    "transactions transaction-buffer-stats": "without the fields about snapshots and the times of recovery",
+    "transactions transaction-buffer-stats": "without `snapshotType`: there are no snapshots",
 }
+
+# Where an explanation covers only some of what could differ.
+COVERED = {verb: "/__change_events|/__transaction_buffer_snapshot" for verb, why in EXPLAINED.items() if why == SYSTEM_TOPICS}
+COVERED["transactions transaction-buffer-stats"] = "/snapshotType"
 
 NOT_RUN = {
     "schemas extract": "reads a Java class, then does `schemas upload`",
@@ -175,11 +180,11 @@ def fields(case, found):
     return {match[1] for path, _ in found if (match := re.search(pattern, path))}
 
 
-def difference(ours, theirs):
+def difference(ours, theirs, covered=None):
     (case, status, value), (_, their_status, their_value) = ours, theirs
     if status != their_status:
         return f"{case.command}: {status} {str(value)[:150]!r}, the original: {their_status} {str(their_value)[:150]!r}"
-    here, there = facts(value), facts(their_value)
+    here, there = ({fact for fact in facts(one) if not (covered and re.search(covered, str(fact)))} for one in (value, their_value))
     if status == 0 and re.search(MEASURED, case.verb):
         missing = fields(case, there) - fields(case, here)
         return missing and f"{case.command}: without {sorted(missing)[:20]}"
@@ -192,7 +197,8 @@ def verdict(verb, ours, theirs):
         works = {case for case, _, _ in ours if not case.reads_back} - {case for case, status, _ in ours if status}
         return "one option is missing (501)" if works else "the feature is missing (501)", missing[0]
     if differences := list(filter(None, map(difference, ours, theirs))):
-        return ("differs", EXPLAINED[verb]) if verb in EXPLAINED else ("UNEXPLAINED", "; ".join(list(dict.fromkeys(differences))[:3]))
+        is_more = verb in COVERED and any(difference(*pair, COVERED[verb]) for pair in zip(ours, theirs))
+        return ("differs", EXPLAINED[verb]) if verb in EXPLAINED and not is_more else ("UNEXPLAINED", "; ".join(list(dict.fromkeys(differences))[:3]))
     own = [(status, value) for case, status, value in ours if not case.reads_back]
     if all(status for status, _ in own):
         return "both refuse", f"{own[0][0]} {own[-1][1].splitlines()[0]}"
