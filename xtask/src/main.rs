@@ -94,8 +94,11 @@ enum Command {
     },
     /// Random schedules on the real server: consumers come and go, topics move, the server is killed; until a promise is broken
     Schedules(schedules::Args),
-    /// Server CPU, written bytes, memory, throughput and latency under load, of any Pulsar servers side by side
+    /// Server CPU, written bytes, memory, throughput and latency under load, of Hulse, the original, Kafka and the floor in turn
     Bench(bench::Args),
+    /// The server that only receives, syncs and sends; `bench` starts it
+    #[command(hide = true)]
+    Floor(bench::floor::Args),
     /// Latency, throughput, CPU and written bytes of bookies over the BookKeeper protocol, side by side, and their reads
     BenchBookie(bench::bookie::Args),
     /// Our BookKeeper client on a running cluster, whoever serves its bookies
@@ -156,6 +159,7 @@ fn main() -> ExitCode {
         }
         Command::Schedules(args) => schedules::run(&args),
         Command::Bench(args) => bench::run(&args),
+        Command::Floor(args) => bench::floor::run(&args).map_err(run::failed),
         Command::BenchBookie(args) => bench::bookie::run(&args),
         Command::Ledgers(command) => ledgers::run(command),
         Command::Outage { bookies } => script("tests/e2e/outage.py", &["--bookies", &bookies.to_string()]),
@@ -228,8 +232,7 @@ fn end_to_end(arguments: &[String]) -> Result<(), Failed> {
 }
 
 fn order() -> Result<(), Failed> {
-    cargo(&["rustc", "--release", "--package", "hulse", "--bin", "hulse", "--", "-C", "strip=none"])?;
-    let binary = run::target().join("release/hulse").display().to_string();
+    let binary = run::release_binary_with_symbols()?;
     run::command("python3", &["tests/e2e/order.py"], &[("HULSE_BIN", &binary)])
 }
 

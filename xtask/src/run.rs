@@ -90,6 +90,12 @@ pub(crate) fn release_binary() -> Result<String, Failed> {
     Ok(target().join("release/hulse").display().to_string())
 }
 
+/// The same code, for tools that name its functions.
+pub(crate) fn release_binary_with_symbols() -> Result<String, Failed> {
+    cargo(&["rustc", "--release", "--package", "hulse", "--bin", "hulse", "--", "-C", "strip=none"])?;
+    Ok(target().join("release/hulse").display().to_string())
+}
+
 /// What a program prints.
 pub(crate) fn output(program: &str, arguments: &[&str]) -> Result<Vec<u8>, Failed> {
     let shown = format!("{program} {}", arguments.join(" "));

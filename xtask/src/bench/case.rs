@@ -1,50 +1,200 @@
-//! What is offered to a server.
+//! What is offered to a server. A case is a kind of work and its details, joined by `+`: `full+size-100+partitions-16`.
 
 use std::fmt;
 use std::str::FromStr;
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Case {
+    name: String,
+    pub(crate) work: Work,
+    /// Bytes of a message; `None`: as the command line says.
+    pub(crate) size: Option<u64>,
+    pub(crate) shape: Shape,
+    pub(crate) disturbance: Option<Disturbance>,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Case {
-    /// So many messages a second, in batches of what is due within a millisecond. A late generator does not slow it down:
-    /// latency counts from when a batch was due.
+pub(crate) enum Work {
+    /// Messages go in and out at the same time.
+    Flow(Pace),
+    /// A backlog is read as fast as possible.
+    Drain {
+        megabytes: u64,
+    },
+    /// The server's own tools write a backlog, then read it.
+    Tools {
+        megabytes: u64,
+    },
+    /// Topics are created, listed, and found again after a restart.
+    Create {
+        topics: u64,
+    },
+    Idle,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pace {
+    /// In batches of what is due within a millisecond. A late generator does not slow it down: latency counts from when a batch was due.
     Rate { messages_per_second: u64 },
-    /// As fast as window and consumer let it.
+    /// As fast as window and consumers let it.
     Full,
+    /// Each message after the receipt of the one before.
+    Single,
+}
+
+/// Where messages go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Shape {
+    /// Topics or partitions, which are the same to a Pulsar broker.
+    pub(crate) topics: u64,
+    /// Of each topic.
+    pub(crate) subscriptions: u64,
+    /// Consumers of each subscription; `None`: an exclusive one.
+    pub(crate) shared: Option<u64>,
+    /// With keys, shared subscriptions are key_shared.
+    pub(crate) keys: Option<u64>,
+    pub(crate) is_batched: bool,
+}
+
+/// What happens beside a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Disturbance {
+    Unload,
+    UnloadBundles,
+    Rollover { entries: u64 },
+    Compaction { megabytes: u64 },
+    Trimming { megabytes: u64 },
+    CatchUp { megabytes: u64 },
+    Scrapes { topics: u64 },
+    NewTopics { topics: u64 },
+    Reconnects { clients: u64 },
+}
+
+impl Shape {
+    pub(crate) const PLAIN: Shape = Shape { topics: 1, subscriptions: 1, shared: None, keys: None, is_batched: true };
+}
+
+impl Case {
+    /// It takes many times as long as a window, and is run in the first round only.
+    pub(crate) fn is_long(&self) -> bool {
+        matches!(self.work, Work::Create { .. } | Work::Tools { .. })
+            || matches!(self.disturbance, Some(Disturbance::CatchUp { .. }))
+            || self.shape.topics > 10_000
+    }
+
+    /// `None`: the detail is unknown, or does not go with the rest.
+    fn add(&mut self, detail: &str) -> Option<()> {
+        match (self.work, word(detail)) {
+            (Work::Create { .. } | Work::Idle, _) => return None,
+            (_, ("size", Some(bytes @ 1..=1_048_576))) => self.size = Some(bytes),
+            (_, ("partitions" | "topics", Some(count @ 1..))) => self.shape.topics = count,
+            (Work::Tools { .. }, _) => return None,
+            (Work::Flow(_), ("subscriptions", Some(0))) => self.shape.subscriptions = 0,
+            (_, ("subscriptions", Some(count @ 1..))) => self.shape.subscriptions = count,
+            (_, ("shared", Some(count @ 1..))) => self.shape.shared = Some(count),
+            // A batch would go to the consumer of its first key.
+            (_, ("keys", Some(count @ 1..))) => (self.shape.keys, self.shape.is_batched) = (Some(count), false),
+            (_, ("unbatched", None)) => self.shape.is_batched = false,
+            (Work::Flow(_), _) if self.disturbance.is_none() => self.disturbance = Some(disturbance(detail)?),
+            (Work::Flow(_) | Work::Drain { .. }, _) => return None,
+        }
+        Some(())
+    }
 }
 
 impl FromStr for Case {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let rate = || text.strip_prefix("rate-")?.parse().ok().filter(|rate| *rate > 0);
-        match (text, rate()) {
-            ("full", _) => Ok(Case::Full),
-            (_, Some(messages_per_second)) => Ok(Case::Rate { messages_per_second }),
-            _ => Err(format!("cannot parse case `{text}`: expected `full` or, for example, `rate-10000`")),
-        }
+        let wrong = |part: &str| {
+            format!(
+                "cannot use `{part}` in case `{text}`: expected, for example, `rate-10000` or `full+size-100`; docs/benchmarks.md lists all"
+            )
+        };
+        let mut parts = text.split('+');
+        let first = parts.next().unwrap_or_default();
+        let work = work(first).ok_or_else(|| wrong(first))?;
+        let mut case = Case { name: text.to_owned(), work, size: None, shape: Shape::PLAIN, disturbance: None };
+        case.shape.is_batched = work != Work::Flow(Pace::Single);
+        parts.try_for_each(|part| case.add(part).ok_or_else(|| wrong(part)))?;
+        Ok(case)
     }
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Case::Rate { messages_per_second } => write!(f, "rate-{messages_per_second}"),
-            Case::Full => f.write_str("full"),
-        }
+        f.write_str(&self.name)
+    }
+}
+
+fn work(text: &str) -> Option<Work> {
+    Some(match word(text) {
+        ("rate", Some(messages_per_second @ 1..)) => Work::Flow(Pace::Rate { messages_per_second }),
+        ("full", None) => Work::Flow(Pace::Full),
+        ("single", None) => Work::Flow(Pace::Single),
+        ("drain", Some(megabytes @ 1..)) => Work::Drain { megabytes },
+        ("tools", Some(megabytes @ 1..)) => Work::Tools { megabytes },
+        ("create", Some(topics @ 1..)) => Work::Create { topics },
+        ("idle", None) => Work::Idle,
+        _ => return None,
+    })
+}
+
+fn disturbance(text: &str) -> Option<Disturbance> {
+    Some(match word(text) {
+        ("unload", None) => Disturbance::Unload,
+        ("unload-bundles", None) => Disturbance::UnloadBundles,
+        ("rollover", Some(entries @ 1..)) => Disturbance::Rollover { entries },
+        ("compaction", Some(megabytes @ 1..)) => Disturbance::Compaction { megabytes },
+        ("trimming", Some(megabytes @ 1..)) => Disturbance::Trimming { megabytes },
+        ("catch-up", Some(megabytes @ 1..)) => Disturbance::CatchUp { megabytes },
+        ("scrapes", Some(topics)) => Disturbance::Scrapes { topics },
+        ("new-topics", Some(topics @ 1..)) => Disturbance::NewTopics { topics },
+        ("reconnects", Some(clients @ 1..)) => Disturbance::Reconnects { clients },
+        _ => return None,
+    })
+}
+
+/// A name, and the number behind its last hyphen.
+fn word(text: &str) -> (&str, Option<u64>) {
+    match text.rsplit_once('-').map(|(name, number)| (name, number.parse::<u32>())) {
+        Some((name, Ok(number))) => (name, Some(number.into())),
+        _ => (text, None),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Case;
+    use super::*;
 
     #[test]
     fn cases_are_named_as_they_are_printed() {
-        for good in ["full", "rate-1", "rate-10000"] {
+        for good in
+            ["full", "rate-1", "rate-10000", "single+subscriptions-0", "drain-5+shared-2", "full+unload-bundles"]
+        {
             assert_eq!(good.parse::<Case>().unwrap().to_string(), good);
         }
-        for bad in ["", "rate", "rate-", "rate-0", "rate--1", "Full", "10000"] {
+        for bad in ["", "rate", "rate-", "rate-0", "rate--1", "Full", "10000", "full+", "full+topics-0"] {
             bad.parse::<Case>().unwrap_err();
         }
+    }
+
+    #[test]
+    fn details_that_would_have_no_effect_are_refused() {
+        for bad in
+            ["idle+size-1", "tools-1+shared-2", "drain-1+unload", "drain-1+subscriptions-0", "full+unload+scrapes-1"]
+        {
+            bad.parse::<Case>().unwrap_err();
+        }
+    }
+
+    #[test]
+    fn details_add_up() {
+        let case: Case = "full+size-100+partitions-16+shared-5+keys-7+catch-up-40".parse().unwrap();
+        assert_eq!(
+            case.shape,
+            Shape { topics: 16, subscriptions: 1, shared: Some(5), keys: Some(7), is_batched: false }
+        );
+        assert_eq!((case.size, case.disturbance), (Some(100), Some(Disturbance::CatchUp { megabytes: 40 })));
     }
 }

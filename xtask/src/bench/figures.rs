@@ -2,78 +2,102 @@
 
 use std::time::Duration;
 
-use super::case::Case;
-use super::latencies::Latencies;
-use super::process::Usage;
+use super::plot::Timeline;
 
-/// One run's window.
-#[derive(Debug, Clone)]
+/// Of one run.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Figures {
-    pub(crate) window: Duration,
-    pub(crate) usage: Usage,
-    /// Messages with a receipt.
-    pub(crate) published: u64,
-    pub(crate) consumed: u64,
-    pub(crate) rss_bytes: u64,
-    /// Bytes of a message.
-    pub(crate) size: u32,
-    pub(crate) publish: Latencies,
-    pub(crate) end_to_end: Latencies,
+    values: Vec<(Column, f64)>,
+    pub(crate) timeline: Option<Timeline>,
 }
 
-/// A column of the table.
+/// All rounds of one case on one server.
+pub(crate) struct Row {
+    pub(crate) case: String,
+    pub(crate) server: String,
+    pub(crate) runs: Vec<Figures>,
+}
+
+/// What the ratios of a table compare.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Versus {
+    /// The first server's figure of this case, divided by this one.
+    FirstServer,
+    /// This figure, divided by that of this server's first case.
+    FirstCase,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Column {
     title: &'static str,
-    decimals: usize,
-    value: fn(&Figures) -> f64,
+    is_compared: bool,
 }
 
-const COLUMNS: [Column; 12] = [
-    Column { title: "msg/s in", decimals: 0, value: |run| per_second(run, run.published as f64) },
-    Column { title: "msg/s out", decimals: 0, value: |run| per_second(run, run.consumed as f64) },
-    Column { title: "MB/s in", decimals: 1, value: |run| per_second(run, payload_bytes(run) / 1e6) },
-    Column { title: "CPU µs/msg", decimals: 2, value: cpu_us_per_message },
-    Column { title: "CPU s/GB", decimals: 2, value: |run| run.usage.cpu.as_secs_f64() / (payload_bytes(run) / 1e9) },
-    Column { title: "written/payload", decimals: 3, value: |run| run.usage.written_bytes as f64 / payload_bytes(run) },
-    Column { title: "RSS MB", decimals: 1, value: |run| run.rss_bytes as f64 / 1e6 },
-    Column { title: "publish p50 ms", decimals: 2, value: |run| ms(run.publish.quantile(0.5)) },
-    Column { title: "p99", decimals: 2, value: |run| ms(run.publish.quantile(0.99)) },
-    Column { title: "p99.9", decimals: 2, value: |run| ms(run.publish.quantile(0.999)) },
-    Column { title: "max", decimals: 2, value: |run| ms(run.publish.max()) },
-    Column { title: "end to end p50 ms", decimals: 2, value: |run| ms(run.end_to_end.quantile(0.5)) },
-];
-
 impl Figures {
+    pub(crate) fn show(&mut self, title: &'static str, value: f64) {
+        self.values.push((Column { title, is_compared: false }, value));
+    }
+
+    /// Shows it with its spread and a ratio.
+    pub(crate) fn compare(&mut self, title: &'static str, value: f64) {
+        self.values.push((Column { title, is_compared: true }, value));
+    }
+
     /// For a person who waits.
     pub(crate) fn line(&self) -> String {
-        format!(
-            "{:.0} msg/s, {:.2} CPU µs/msg, publish p99 {:.2} ms",
-            per_second(self, self.published as f64),
-            cpu_us_per_message(self),
-            ms(self.publish.quantile(0.99))
-        )
+        let values = self.values.iter().map(|(column, value)| format!("{} {}", column.title, number(*value)));
+        values.collect::<Vec<_>>().join(", ")
     }
 }
 
-/// Markdown: a row a case and target, medians over the runs, in parentheses the ratio to the first target.
-pub(crate) fn table(labels: &[&str], cases: &[(Case, Vec<Vec<Figures>>)]) -> String {
-    let mut text = String::from("| case | server |");
-    COLUMNS.iter().for_each(|column| text += &format!(" {} |", column.title));
-    text += "\n|---|---|";
-    COLUMNS.iter().for_each(|_| text += "--:|");
-    for (case, targets) in cases {
-        for (index, (label, runs)) in labels.iter().zip(targets).enumerate() {
-            text += &format!("\n| {case} | {label} |");
-            for column in &COLUMNS {
-                let of = |runs: &[Figures]| median(runs.iter().map(column.value).collect());
-                let value = of(runs);
-                text += &format!(" {value:.*}", column.decimals);
-                if index > 0 {
-                    text += &format!(" ({:.2}×)", value / of(&targets[0]));
-                }
-                text += " |";
+impl Row {
+    fn values(&self, column: Column) -> Vec<f64> {
+        let all = self.runs.iter().flat_map(|run| &run.values);
+        all.filter(|(of, _)| of.title == column.title).map(|(_, value)| *value).collect()
+    }
+
+    /// The median, and half the distance between the extremes.
+    fn cell(&self, column: Column) -> String {
+        let mut values = self.values(column);
+        values.sort_by(f64::total_cmp);
+        let middle = median(values.clone());
+        match values[..] {
+            [least, .., most] if column.is_compared && middle > 0.0 => {
+                format!("{} ±{:.0}%", number(middle), 50.0 * (most - least) / middle)
             }
+            _ => number(middle),
         }
+    }
+}
+
+/// Markdown, with the columns that any run has.
+pub(crate) fn table(rows: &[&Row], versus: Versus) -> String {
+    let mut columns: Vec<Column> = Vec::new();
+    for (column, _) in rows.iter().flat_map(|row| &row.runs).flat_map(|run| &run.values) {
+        match columns.iter_mut().find(|known| known.title == column.title) {
+            Some(known) => known.is_compared |= column.is_compared,
+            None => columns.push(*column),
+        }
+    }
+    let mut printed: Vec<(String, Vec<String>)> = Vec::new();
+    for column in columns {
+        printed.push((column.title.to_owned(), rows.iter().map(|row| row.cell(column)).collect()));
+        let ratios: Vec<_> = (0..rows.len()).map(|index| ratio(&rows[..index], rows[index], column, versus)).collect();
+        if column.is_compared && ratios.iter().any(Option::is_some) {
+            let title = match versus {
+                Versus::FirstServer => "first ÷ this",
+                Versus::FirstCase => "this ÷ first",
+            };
+            printed
+                .push((title.to_owned(), ratios.iter().map(|ratio| ratio.map(number).unwrap_or_default()).collect()));
+        }
+    }
+    let mut text = String::from("| case | server |");
+    printed.iter().for_each(|(title, _)| text += &format!(" {title} |"));
+    text += &format!("\n|---|---|{}", "--:|".repeat(printed.len()));
+    for (index, row) in rows.iter().enumerate() {
+        text += &format!("\n| {} | {} |", row.case, row.server);
+        printed.iter().for_each(|(_, cells)| text += &format!(" {} |", cells[index]));
     }
     text
 }
@@ -89,27 +113,27 @@ pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
-fn per_second(run: &Figures, amount: f64) -> f64 {
-    amount / run.window.as_secs_f64()
-}
-
-fn cpu_us_per_message(run: &Figures) -> f64 {
-    run.usage.cpu.as_secs_f64() * 1e6 / run.published as f64
-}
-
-fn payload_bytes(run: &Figures) -> f64 {
-    run.published as f64 * f64::from(run.size)
-}
-
-fn ms(duration: Duration) -> f64 {
+pub(crate) fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
+}
+
+fn ratio(above: &[&Row], row: &Row, column: Column, versus: Versus) -> Option<f64> {
+    let of = |row: &Row| median(row.values(column));
+    Some(match versus {
+        Versus::FirstServer => of(above.iter().find(|first| first.case == row.case)?) / of(row),
+        Versus::FirstCase => of(row) / of(above.iter().find(|first| first.server == row.server)?),
+    })
+}
+
+/// With about three digits that count.
+fn number(value: f64) -> String {
+    let decimals = [100.0, 10.0, 1.0].iter().filter(|limit| value.abs() < **limit).count();
+    if value.is_finite() { format!("{value:.decimals$}") } else { "–".to_owned() }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use super::{Case, Figures, Latencies, Usage, median, table};
+    use super::*;
 
     #[test]
     fn medians() {
@@ -119,21 +143,25 @@ mod tests {
     }
 
     #[test]
-    fn the_table_compares_with_the_first_target() {
-        let run = |cpu_ms| Figures {
-            window: Duration::from_secs(2),
-            usage: Usage { cpu: Duration::from_millis(cpu_ms), written_bytes: 22_000_000 },
-            published: 20_000,
-            consumed: 19_000,
-            rss_bytes: 30_000_000,
-            size: 1000,
-            publish: Latencies::default(),
-            end_to_end: Latencies::default(),
+    fn tables_have_spread_and_ratios() {
+        let row = |case: &str, server: &str, values: &[f64]| {
+            let mut runs = vec![Figures::default(); values.len()];
+            runs.iter_mut().zip(values).for_each(|(run, value)| run.compare("CPU", *value));
+            Row { case: case.to_owned(), server: server.to_owned(), runs }
         };
-        let table = table(&["a", "b"], &[(Case::Full, vec![vec![run(200)], vec![run(500)]])]);
-        let lines: Vec<&str> = table.lines().collect();
-        assert_eq!(lines.len(), 4);
-        assert!(lines[2].starts_with("| full | a | 10000 | 9500 | 10.0 | 10.00 | 10.00 | 1.100 | 30.0 |"), "{table}");
-        assert!(lines[3].starts_with("| full | b | 10000 (1.00×) | 9500 (1.00×) | 10.0 (1.00×) | 25.00 (2.50×) |"));
+        let rows =
+            [&row("x", "a", &[11.0, 9.0]), &row("x", "b", &[200.0]), &row("y", "a", &[15.0]), &row("y", "b", &[])];
+        let check = |versus, expected: [&str; 4]| {
+            assert_eq!(table(&rows, versus).lines().skip(2).collect::<Vec<_>>(), expected)
+        };
+        check(
+            Versus::FirstServer,
+            ["| x | a | 10.0 ±10% |  |", "| x | b | 200 | 0.050 |", "| y | a | 15.0 |  |", "| y | b | – | – |"],
+        );
+        check(
+            Versus::FirstCase,
+            ["| x | a | 10.0 ±10% |  |", "| x | b | 200 |  |", "| y | a | 15.0 | 1.50 |", "| y | b | – | – |"],
+        );
+        assert_eq!(table(&rows[1..2], Versus::FirstServer), "| case | server | CPU |\n|---|---|--:|\n| x | b | 200 |");
     }
 }

@@ -1,22 +1,20 @@
-//! One run of a case against one server: a producer and a consumer, each on a thread of its own, and a clock.
+//! A load, whatever the protocol: when which batch is due, and what became of it.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::thread;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use client::{Batching, Consumer, ConsumerOptions, InitialPosition, OutgoingMessage, ProducerOptions, Receipt};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{sleep, sleep_until};
 
-use super::case::Case;
-use super::figures::Figures;
+use super::case::{Pace, Shape};
 use super::latencies::Latencies;
-use super::process::{self, Usage};
+use super::plot::Timeline;
 use super::target::Target;
+use super::{kafka, locked, now, pulsar};
 use crate::run::Failed;
 
-/// How the consumer acknowledges.
+/// How consumers acknowledge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum Acks {
     #[default]
@@ -26,301 +24,265 @@ pub(crate) enum Acks {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
-    pub(crate) case: Case,
+    pub(crate) target: Target,
+    /// What the names of its topics begin with.
+    pub(crate) name: String,
+    pub(crate) shape: Shape,
     pub(crate) warmup: Duration,
     pub(crate) measured: Duration,
-    pub(crate) size: u32,
-    pub(crate) batch_messages: u32,
+    pub(crate) size: u64,
+    pub(crate) batch_messages: u64,
     pub(crate) window: u64,
     pub(crate) receiver_queue: u32,
     pub(crate) acks: Acks,
+    /// Consumers take no more; `None`: as much as comes.
+    pub(crate) read_bytes_per_second: Option<u64>,
 }
 
-/// At full load the producer is never further ahead: what is measured is in and out at the same speed.
-const AHEAD_MESSAGES: u64 = 50_000;
-/// Official clients batch for a millisecond, and at most 128 KiB.
-const LINGER: Duration = Duration::from_millis(1);
-const BATCH_BYTES: usize = 128 << 10;
-const BATCH_MESSAGES: u32 = 1000;
-/// How often a thread without work looks whether the run is over.
-const LOOK: Duration = Duration::from_millis(100);
-/// How long everything under way may take to come back after the load has ended.
-const DRAIN: Duration = Duration::from_secs(30);
-/// Clock readings are shared by so many messages at full load.
-const MESSAGES_A_READING: u64 = 16;
-
-/// Every run has a topic of its own; its subscription is removed at the end.
-pub(crate) fn run(plan: &Plan, target: &Target) -> Result<Figures, Failed> {
-    let topic = format!("persistent://public/default/bench-{}-{}", plan.case, super::wall_clock_ms());
-    let shared = Arc::new(Shared::new(plan.clone()));
-    let spawn = |work: fn(Arc<Shared>, String, String) -> Result<Latencies, Failed>| {
-        let (shared, address, topic) = (shared.clone(), target.address.clone(), topic.clone());
-        thread::spawn(move || {
-            // A thread that fails ends the run of all.
-            work(shared.clone(), address, topic).inspect_err(|_| shared.enter(Phase::Failed))
-        })
-    };
-    let consumer = spawn(|shared, address, topic| super::block_on(consume(&shared, &address, &topic)));
-    let producer = spawn(|shared, address, topic| super::block_on(produce(shared.clone(), &address, &topic)));
-    let measured = measure(plan, &shared, target);
-    shared.enter(Phase::Over);
-    let publish = producer.join().unwrap_or_else(|_| Err(panicked()));
-    let end_to_end = consumer.join().unwrap_or_else(|_| Err(panicked()));
-    // The thread that failed first knows the reason; the other and the clock only noticed.
-    let (publish, end_to_end) = match (publish, end_to_end) {
-        (Ok(publish), Ok(end_to_end)) => (publish, end_to_end),
-        (publish, end_to_end) => {
-            let why: Vec<String> =
-                [publish.err(), end_to_end.err()].into_iter().flatten().map(|Failed(why)| why).collect();
-            return Err(Failed(why.join("; ")));
-        }
-    };
-    let Measured { window, usage, published, consumed, rss_bytes } = measured?;
-    Ok(Figures { window, usage, published, consumed, rss_bytes, size: plan.size, publish, end_to_end })
-}
-
-struct Measured {
-    window: Duration,
-    usage: Usage,
-    published: u64,
-    consumed: u64,
-    rss_bytes: u64,
-}
-
-fn measure(plan: &Plan, shared: &Shared, target: &Target) -> Result<Measured, Failed> {
-    shared.sleep(plan.warmup)?;
-    let (usage, counts, started) = (Usage::of(&target.pids)?, shared.counts(), Instant::now());
-    shared.enter(Phase::Measured);
-    shared.sleep(plan.measured)?;
-    let (usage_after, counts_after, ended) = (Usage::of(&target.pids)?, shared.counts(), Instant::now());
-    shared.enter(Phase::Over);
-    Ok(Measured {
-        window: ended - started,
-        usage: usage_after - usage,
-        published: counts_after.0 - counts.0,
-        consumed: counts_after.1 - counts.1,
-        rss_bytes: process::rss_bytes(&target.pids)?,
-    })
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Phase {
-    Warmup = 0,
-    Measured = 1,
-    Over = 2,
-    Failed = 3,
-}
-
-/// What the threads of a run tell each other.
-struct Shared {
-    plan: Plan,
-    phase: AtomicU8,
-    published: AtomicU64,
-    consumed: AtomicU64,
-    /// The consumer exists: what is published from now on comes to it.
-    subscribed: Notify,
-    /// Something was consumed: there may be room for more.
-    room: Notify,
+/// What producers, consumers and whoever measures tell each other. Times are microseconds since it was made.
+pub(crate) struct Load {
+    pub(crate) plan: Plan,
+    /// The consumers exist: what is published from now on comes to them.
+    pub(crate) is_subscribed: AtomicBool,
+    /// No more messages are offered than these.
+    pub(crate) limit: AtomicU64,
+    pub(crate) offered: AtomicU64,
+    pub(crate) published: AtomicU64,
+    pub(crate) consumed: AtomicU64,
+    pub(crate) publish: Mutex<Windows>,
+    pub(crate) end_to_end: Mutex<Windows>,
+    /// A count or the time has moved: the schedule may go on.
+    moved: Notify,
     started: Instant,
 }
 
-impl Shared {
-    fn new(plan: Plan) -> Self {
-        Shared {
+/// Latencies, by the window in which their messages were due.
+#[derive(Default)]
+pub(crate) struct Windows {
+    /// Each with its beginning.
+    pub(crate) all: Vec<(u64, Latencies)>,
+    pub(crate) timeline: Timeline,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Batch {
+    pub(crate) topic: usize,
+    pub(crate) messages: u64,
+    pub(crate) due_us: u64,
+}
+
+/// Gives batches to the topics in turn. First each gets one message, so that no window pays for its first ledger.
+pub(crate) struct Schedule<'a> {
+    load: &'a Load,
+    pace: Pace,
+    batches: u64,
+    /// The last millisecond whose messages were offered.
+    tick: Option<u64>,
+}
+
+/// At full load producers are never further ahead: what is measured is in and out at the same speed.
+const AHEAD_MESSAGES: u64 = 50_000;
+/// Large messages reach this before their number reaches a limit.
+const UNDER_WAY_BYTES: u64 = 64 << 20;
+/// Official clients batch for a millisecond.
+const TICK_US: u64 = 1000;
+
+impl Plan {
+    pub(crate) fn messages_of(&self, megabytes: u64) -> u64 {
+        (megabytes * 1_000_000).div_ceil(self.size)
+    }
+
+    /// Leaves a backlog of so many messages in each subscription.
+    pub(crate) async fn fill(&self, messages: u64) -> Result<(), Failed> {
+        if self.target.kind.is_kafka() {
+            kafka::create(self).await?
+        } else {
+            pulsar::create(self).await?
+        }
+        let load = Load::new(Plan { shape: Shape { subscriptions: 0, ..self.shape }, ..self.clone() });
+        load.limit.store(messages, Relaxed);
+        beside(load.produce(Pace::Full), until(|| load.published.load(Relaxed) >= messages)).await
+    }
+
+    /// Reads what [`fill`](Self::fill) has left.
+    pub(crate) async fn drain(&self, messages: u64) -> Result<(), Failed> {
+        let load = Load::new(self.clone());
+        beside(load.consume(), until(|| load.consumed.load(Relaxed) >= messages * self.shape.subscriptions)).await
+    }
+
+    /// Lets the server throw the messages away.
+    pub(crate) async fn remove(&self) -> Result<(), Failed> {
+        if self.target.kind.is_kafka() { kafka::remove(self).await } else { pulsar::remove(self).await }
+    }
+}
+
+impl Load {
+    pub(crate) fn new(plan: Plan) -> Arc<Self> {
+        Arc::new(Load {
             plan,
-            phase: AtomicU8::new(Phase::Warmup as u8),
+            is_subscribed: AtomicBool::new(false),
+            limit: AtomicU64::new(u64::MAX),
+            offered: AtomicU64::new(0),
             published: AtomicU64::new(0),
             consumed: AtomicU64::new(0),
-            subscribed: Notify::new(),
-            room: Notify::new(),
-            started: Instant::now(),
+            publish: Mutex::default(),
+            end_to_end: Mutex::default(),
+            moved: Notify::new(),
+            started: now(),
+        })
+    }
+
+    /// Goes on until it fails or is dropped.
+    pub(crate) async fn produce(self: &Arc<Self>, pace: Pace) -> Result<(), Failed> {
+        let schedule = Schedule { load: self, pace, batches: 0, tick: None };
+        if self.plan.target.kind.is_kafka() {
+            kafka::produce(self, schedule).await
+        } else {
+            pulsar::produce(self, schedule).await
         }
     }
 
-    fn phase(&self) -> Phase {
-        match self.phase.load(Ordering::Acquire) {
-            0 => Phase::Warmup,
-            1 => Phase::Measured,
-            2 => Phase::Over,
-            _ => Phase::Failed,
+    /// Goes on until it fails or is dropped, if there are subscriptions.
+    pub(crate) async fn consume(self: &Arc<Self>) -> Result<(), Failed> {
+        if self.plan.target.kind.is_kafka() { kafka::consume(self).await } else { pulsar::consume(self).await }
+    }
+
+    pub(crate) fn now_us(&self) -> u64 {
+        (now() - self.started).as_micros() as u64
+    }
+
+    /// Blocks until the next tick and wakes the schedule. The runtime's timers would add a millisecond to every latency.
+    pub(crate) fn beat(&self) {
+        std::thread::sleep(Duration::from_micros(TICK_US - self.now_us() % TICK_US));
+        self.moved.notify_one();
+    }
+
+    /// Ends the window before, if any.
+    pub(crate) fn begin_window(&self) {
+        for windows in [&self.publish, &self.end_to_end] {
+            locked(windows).all.push((self.now_us(), Latencies::default()));
         }
     }
 
-    /// Phases only ever go forward.
-    fn enter(&self, phase: Phase) {
-        self.phase.fetch_max(phase as u8, Ordering::AcqRel);
+    pub(crate) fn on_published(&self, batch: Batch) {
+        locked(&self.publish).record(batch, self.now_us());
+        self.published.fetch_add(batch.messages, Relaxed);
+        self.moved.notify_one();
     }
 
-    /// Published and consumed.
-    fn counts(&self) -> (u64, u64) {
-        (self.published.load(Ordering::Relaxed), self.consumed.load(Ordering::Relaxed))
-    }
-
-    fn micros(&self, at: Instant) -> u64 {
-        u64::try_from((at - self.started).as_micros()).unwrap_or(u64::MAX)
-    }
-
-    fn sleep(&self, duration: Duration) -> Result<(), Failed> {
-        let end = Instant::now() + duration;
-        while self.phase() != Phase::Failed {
-            let left = end.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Ok(());
-            }
-            thread::sleep(left.min(LOOK));
+    /// Returns when the consumer may take more.
+    pub(crate) async fn on_consumed(&self, batch: Batch) {
+        locked(&self.end_to_end).record(batch, self.now_us());
+        let consumed = self.consumed.fetch_add(batch.messages, Relaxed);
+        self.moved.notify_one();
+        if let Some(rate) = self.plan.read_bytes_per_second {
+            let due = self.started + Duration::from_secs_f64((consumed * self.plan.size) as f64 / rate as f64);
+            sleep_until(due.into()).await;
         }
-        Err(Failed("the load stopped early".to_owned()))
+    }
+
+    /// Whether so many messages have their receipts and have reached every subscription.
+    pub(crate) fn has_passed(&self, messages: u64) -> bool {
+        self.published.load(Relaxed) >= messages && self.has_delivered(messages)
+    }
+
+    fn has_delivered(&self, messages: u64) -> bool {
+        self.consumed.load(Relaxed) >= messages * self.plan.shape.subscriptions
+    }
+
+    async fn wait(&self, is_met: impl Fn() -> bool) {
+        while !is_met() {
+            self.moved.notified().await;
+        }
     }
 }
 
-/// Publishes until the run is over. Returns how long publishing took.
-async fn produce(shared: Arc<Shared>, address: &str, topic: &str) -> Result<Latencies, Failed> {
-    let plan = shared.plan.clone();
-    while timeout(LOOK, shared.subscribed.notified()).await.is_err() {
-        if shared.phase() >= Phase::Over {
-            return Err(stopped());
-        }
+impl Windows {
+    fn record(&mut self, Batch { due_us, messages, .. }: Batch, now_us: u64) {
+        let Some((_, latencies)) = self.all.iter_mut().rfind(|(from_us, _)| *from_us <= due_us) else { return };
+        latencies.record(now_us - due_us, messages);
+        let first_us = self.all[0].0;
+        self.timeline.record(due_us - first_us..now_us - first_us);
     }
-    let took = Arc::new(std::sync::Mutex::new(Latencies::default()));
-    let failed = Arc::new(std::sync::Mutex::new(None));
-    let options = ProducerOptions {
-        batching: Some(match plan.case {
-            Case::Full => Batching { max_messages: plan.batch_messages, max_bytes: usize::MAX, max_delay: LINGER },
-            Case::Rate { .. } => {
-                Batching { max_messages: BATCH_MESSAGES, max_bytes: BATCH_BYTES, max_delay: 10 * LINGER }
-            }
-        }),
-        max_pending_messages: usize::try_from(plan.window).unwrap_or(usize::MAX),
-        max_pending_bytes: usize::MAX,
-        send_timeout: Some(DRAIN),
-        on_receipt: Some(Arc::new({
-            let (shared, took, failed) = (shared.clone(), took.clone(), failed.clone());
-            move |receipt: &Receipt| {
-                if let Err(error) = &receipt.outcome {
-                    super::locked(&failed).get_or_insert(error.to_string());
-                    return;
-                }
-                shared.published.fetch_add(u64::from(receipt.messages), Ordering::Relaxed);
-                if shared.phase() == Phase::Measured {
-                    let (now, mut took) = (shared.micros(Instant::now()), super::locked(&took));
-                    receipt.tags.iter().for_each(|(due, messages)| took.record(now - due, u64::from(*messages)));
-                }
-            }
-        })),
-        ..Default::default()
-    };
-    let client = super::client(address)?;
-    let producer = client.producer(topic, options).await.map_err(super::failed)?;
-    let payload = super::incompressible(plan.size as usize);
-    let message = |due: u64| OutgoingMessage {
-        payload: payload.clone(),
-        // How old it is when it arrives. No server looks at it.
-        event_time_ms: Some(due),
-        tag: Some(due),
-        ..Default::default()
-    };
-    match plan.case {
-        Case::Full => {
-            let mut due = 0;
-            for index in 0.. {
-                if index % MESSAGES_A_READING == 0 {
-                    while shared.consumed.load(Ordering::Relaxed) + AHEAD_MESSAGES < index
-                        && shared.phase() < Phase::Over
-                    {
-                        // Its end is a wish to look again.
-                        let _ = timeout(LOOK, shared.room.notified()).await;
-                    }
-                    if shared.phase() >= Phase::Over {
-                        break;
-                    }
-                    due = shared.micros(Instant::now());
-                }
-                producer.queue(message(due)).await.map_err(super::failed)?;
-            }
-        }
-        Case::Rate { messages_per_second } => {
-            let (started, mut sent) = (Instant::now(), 0);
-            for tick in 1.. {
-                let due = started + LINGER * tick;
-                sleep_until(due).await;
-                let due_messages = (LINGER * tick).as_micros() as u64 * messages_per_second / 1_000_000;
-                for _ in sent..due_messages {
-                    producer.queue(message(shared.micros(due))).await.map_err(super::failed)?;
-                }
-                producer.end_batches();
-                sent = due_messages;
-                if shared.phase() >= Phase::Over {
-                    break;
-                }
-            }
-        }
-    }
-    producer.close().await;
-    client.close().await;
-    if let Some(why) = super::locked(&failed).take() {
-        return Err(Failed(format!("a message was not stored: {why}")));
-    }
-    let took = std::mem::take(&mut *super::locked(&took));
-    if shared.phase() == Phase::Failed { Err(stopped()) } else { Ok(took) }
 }
 
-/// Takes messages until the run is over. Returns how long they took from being due to being here.
-async fn consume(shared: &Shared, address: &str, topic: &str) -> Result<Latencies, Failed> {
-    let client = super::client(address)?;
-    let options = ConsumerOptions {
-        initial_position: InitialPosition::Earliest,
-        receiver_queue: shared.plan.receiver_queue,
-        ..Default::default()
-    };
-    let topics = [topic.to_owned()];
-    let consumer = client.subscribe(&topics, "bench", options).await.map_err(super::failed)?;
-    shared.subscribed.notify_one();
-    let took = take(shared, &consumer).await?;
-    // So that the server may throw the messages away.
-    timeout(DRAIN, consumer.unsubscribe())
-        .await
-        .map_err(|_| Failed(format!("unsubscribing took more than {DRAIN:?}")))?
-        .map_err(super::failed)?;
-    client.close().await;
-    if shared.phase() == Phase::Failed { Err(stopped()) } else { Ok(took) }
-}
-
-async fn take(shared: &Shared, consumer: &Consumer) -> Result<Latencies, Failed> {
-    let mut took = Latencies::default();
-    let mut now = 0;
-    for expected in 0.. {
-        let message = loop {
-            if shared.phase() >= Phase::Over {
-                return Ok(took);
+impl Schedule<'_> {
+    /// Waits until a batch is due and has room; for ever once the limit is reached.
+    pub(crate) async fn next(&mut self) -> Batch {
+        let (load, plan) = (self.load, &self.load.plan);
+        let offered = load.offered.load(Relaxed);
+        if self.batches == plan.shape.topics {
+            load.wait(|| load.has_passed(offered)).await;
+        }
+        let most = UNDER_WAY_BYTES / plan.size;
+        let (messages, due_us) = match self.pace {
+            _ if self.batches < plan.shape.topics => (1, None),
+            Pace::Single => (1, None),
+            Pace::Full => {
+                load.wait(|| load.has_delivered(offered.saturating_sub(AHEAD_MESSAGES.min(most)))).await;
+                (plan.batch_messages, None)
             }
-            if let Ok(received) = timeout(LOOK, consumer.receive()).await {
-                break received.map_err(super::failed)?;
+            Pace::Rate { messages_per_second } => {
+                let (tick, messages) = next_due(self.tick.unwrap_or(load.now_us() / TICK_US), messages_per_second);
+                self.tick = Some(tick);
+                load.wait(|| load.now_us() >= tick * TICK_US).await;
+                (messages, Some(tick * TICK_US))
             }
         };
-        if message.sequence_id != expected {
-            return Err(Failed(format!("message {} came instead of {expected}", message.sequence_id)));
-        }
-        if expected % MESSAGES_A_READING == 0 || now < message.event_time_ms {
-            now = shared.micros(Instant::now());
-            shared.room.notify_one();
-        }
-        shared.consumed.fetch_add(1, Ordering::Relaxed);
-        if shared.phase() == Phase::Measured {
-            took.record(now.saturating_sub(message.event_time_ms), 1);
-        }
-        match shared.plan.acks {
-            Acks::Individual => consumer.acknowledge(message.id()),
-            Acks::Cumulative => consumer.acknowledge_cumulative(message.id()),
-        }
-        .map_err(super::failed)?;
+        let window = if self.pace == Pace::Single { 1 } else { plan.window.min(most).max(messages) };
+        load.wait(|| offered + messages <= load.published.load(Relaxed) + window).await;
+        let messages = messages.min(load.limit.load(Relaxed).saturating_sub(offered));
+        load.wait(|| messages > 0).await;
+        load.offered.fetch_add(messages, Relaxed);
+        let topic = (self.batches % plan.shape.topics) as usize;
+        self.batches += 1;
+        Batch { topic, messages, due_us: due_us.unwrap_or_else(|| load.now_us()) }
     }
-    Ok(took)
 }
 
-fn stopped() -> Failed {
-    Failed("stopped because another part failed".to_owned())
+/// The outcome of `work`, or the failure of `background`, which is dropped when the work is done.
+pub(crate) async fn beside<T>(
+    background: impl Future<Output = Result<(), Failed>>,
+    work: impl Future<Output = T>,
+) -> Result<T, Failed> {
+    // Whichever is dropped is of no more use.
+    tokio::select! {
+        Err(why) = background => Err(why),
+        done = work => Ok(done),
+    }
 }
 
-fn panicked() -> Failed {
-    Failed("a thread of the generator panicked".to_owned())
+pub(crate) async fn until(is_met: impl Fn() -> bool) {
+    while !is_met() {
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// The first tick after `last` at which messages are due, and how many.
+fn next_due(last: u64, messages_per_second: u64) -> (u64, u64) {
+    let ticks_per_second = 1_000_000 / TICK_US;
+    let due_by = |tick| tick * messages_per_second / ticks_per_second;
+    let tick = ((due_by(last) + 1) * ticks_per_second).div_ceil(messages_per_second);
+    (tick, due_by(tick) - due_by(last))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_holds_exactly_the_rate() {
+        for rate in [1, 7, 999, 1000, 1500, 10_000] {
+            let batches = std::iter::successors(Some((123, 0)), |(tick, _)| Some(next_due(*tick, rate)));
+            assert_eq!(batches.take_while(|(tick, _)| *tick <= 1123).map(|(_, messages)| messages).sum::<u64>(), rate);
+        }
+    }
+
+    #[test]
+    fn a_late_receipt_counts_where_its_message_was_due() {
+        let mut windows =
+            Windows { all: [100, 200].map(|from| (from, Latencies::default())).into(), ..Default::default() };
+        [50, 150, 250].into_iter().for_each(|due_us| windows.record(Batch { topic: 0, messages: 1, due_us }, 300));
+        assert_eq!(windows.all.iter().map(|(_, took)| took.max().as_micros()).collect::<Vec<_>>(), [150, 50]);
+    }
 }

@@ -1,8 +1,9 @@
 //! What a process has used so far, from `/proc`.
 
 use std::ops::Sub;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use super::now;
 use crate::run::Failed;
 
 /// Sums over the processes of one server.
@@ -35,6 +36,41 @@ impl Sub for Usage {
     }
 }
 
+/// What processes use from now on.
+pub(crate) struct Meter<'a> {
+    pids: &'a [u32],
+    usage: Usage,
+    of_threads: Duration,
+    started: Instant,
+}
+
+impl<'a> Meter<'a> {
+    pub(crate) fn start(pids: &'a [u32]) -> Result<Self, Failed> {
+        Ok(Meter { pids, usage: Usage::of(pids)?, of_threads: cpu_of_threads(pids), started: now() })
+    }
+
+    /// The time that has passed, and what was used in it.
+    pub(crate) fn read(&self) -> Result<(Duration, Usage), Failed> {
+        let end = Meter::start(self.pids)?;
+        let mut usage = end.usage - self.usage;
+        // Threads count in nanoseconds, but take their counts along when they end: believed within the rounding of the process's count.
+        let fine = end.of_threads.saturating_sub(self.of_threads);
+        if fine.abs_diff(usage.cpu) <= Duration::from_millis(20) {
+            usage.cpu = fine;
+        }
+        Ok((end.started - self.started, usage))
+    }
+}
+
+/// Cores, processor and memory.
+pub(crate) fn machine() -> String {
+    let [cpu, memory] =
+        ["/proc/cpuinfo", "/proc/meminfo"].map(|path| std::fs::read_to_string(path).unwrap_or_default());
+    let model = cpu.lines().find_map(|line| line.strip_prefix("model name\t: ")).unwrap_or("an unknown processor");
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    format!("{cores} cores of {model}, {} GiB", field(&memory, "MemTotal:").unwrap_or(0).div_ceil(1 << 20))
+}
+
 /// Resident memory of all of them.
 pub(crate) fn rss_bytes(pids: &[u32]) -> Result<u64, Failed> {
     pids.iter().try_fold(0, |sum, pid| {
@@ -50,6 +86,12 @@ pub(crate) fn device_written_bytes(device: &str) -> Result<u64, Failed> {
     let text = std::fs::read_to_string(&path).map_err(|error| Failed(format!("cannot read {path}: {error}")))?;
     let sectors = text.split_whitespace().nth(6).and_then(|field| field.parse::<u64>().ok());
     sectors.map(|sectors| sectors * 512).ok_or_else(|| Failed(format!("cannot understand {path}")))
+}
+
+fn cpu_of_threads(pids: &[u32]) -> Duration {
+    let threads = pids.iter().flat_map(|pid| std::fs::read_dir(format!("/proc/{pid}/task"))).flatten().flatten();
+    let counts = threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("schedstat")));
+    Duration::from_nanos(counts.filter_map(|text| field(&text, "")).sum())
 }
 
 fn read(pid: u32, file: &str) -> Result<String, Failed> {

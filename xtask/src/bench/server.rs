@@ -1,37 +1,58 @@
-//! The release binary on a folder of its own.
+//! A server on loopback, on a folder of its own.
 
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use client::ProducerOptions;
 
 use super::now;
-use super::target::Target;
+use super::target::{Kind, Target};
 use crate::run::{self, Failed};
 
 /// Dropping it kills the process and removes its folder.
 pub(crate) struct Server {
-    binary: String,
+    kind: Kind,
+    command: Command,
     child: Child,
-    folder: PathBuf,
-    port: u16,
-    web_port: u16,
+    place: Place,
     started: Instant,
 }
 
+pub(crate) struct Place {
+    pub(crate) folder: Folder,
+    /// Nobody listens on them right now. The first is for clients, the second for HTTP.
+    pub(crate) ports: [u16; 3],
+}
+
+/// An empty folder under the build folder, since the system's folder for temporary files may not be on a disk. Removed when dropped.
+pub(crate) struct Folder(PathBuf);
+
 impl Server {
-    /// Starts on an empty folder under the build folder: the system's folder for temporary files may not be on a disk.
-    pub(crate) fn start(binary: &str) -> Result<Self, Failed> {
-        let folder = run::target().join(format!("bench-data-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&folder);
-        fs::create_dir_all(&folder).map_err(|error| Failed(format!("cannot create {}: {error}", folder.display())))?;
-        let (port, web_port) = free_ports()?;
-        let (child, started) = spawn(binary, &folder, port, web_port)?;
-        Ok(Server { binary: binary.to_owned(), child, folder, port, web_port, started })
+    /// `command`: the binary, or whatever runs it. `settings`: `key=value`.
+    pub(crate) fn hulse(mut command: Command, settings: &[String]) -> Result<Self, Failed> {
+        let place = Place::new()?;
+        let ports = [format!("brokerServicePort={}", place.ports[0]), format!("webServicePort={}", place.ports[1])];
+        command.args(["standalone", "--data-dir"]).arg(place.folder.path());
+        command.args(ports.iter().chain(settings).flat_map(|setting| ["--set", setting]));
+        command.env("HULSE_LOG", "warn").stdout(Stdio::null());
+        Server::launch(Kind::Hulse, place, command)
+    }
+
+    pub(crate) fn floor() -> Result<Self, Failed> {
+        // This very program, even if it is built anew meanwhile.
+        let (place, mut command) = (Place::new()?, Command::new("/proc/self/exe"));
+        command.arg("floor").arg(place.folder.path()).arg(place.ports[0].to_string());
+        Server::launch(Kind::Floor, place, command)
+    }
+
+    pub(crate) fn launch(kind: Kind, place: Place, mut command: Command) -> Result<Self, Failed> {
+        let (child, started) = spawn(&mut command)?;
+        Ok(Server { kind, command, child, place, started })
     }
 
     /// Returns how long the start took. The health check goes through topic and log.
@@ -46,16 +67,26 @@ impl Server {
             if now() - self.started > Duration::from_secs(120) {
                 return Err(Failed("the server does not get healthy".to_owned()));
             }
-            std::thread::sleep(Duration::from_millis(1));
+            std::thread::sleep(((now() - self.started) / 50).max(Duration::from_millis(1)));
         }
     }
 
     fn healthy(&self) -> bool {
+        match self.kind {
+            Kind::Hulse => self.answers("brokers/health"),
+            // It makes the namespace last.
+            Kind::Pulsar => self.answers("namespaces/public/default") && self.answers("brokers/health"),
+            _ => TcpStream::connect((Ipv4Addr::LOCALHOST, self.place.ports[0])).is_ok(),
+        }
+    }
+
+    fn answers(&self, path: &str) -> bool {
         let ask = || -> std::io::Result<String> {
-            let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, self.web_port))?;
+            let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, self.place.ports[1]))?;
             socket.set_nodelay(true)?;
-            socket
-                .write_all(b"GET /admin/v2/brokers/health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+            socket.write_all(
+                format!("GET /admin/v2/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").as_bytes(),
+            )?;
             let mut answer = String::new();
             socket.read_to_string(&mut answer)?;
             Ok(answer)
@@ -63,14 +94,13 @@ impl Server {
         ask().is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"))
     }
 
-    /// Publishes one message to a new topic; returns the time since the process started when its receipt is here.
-    pub(crate) fn publish_one(&self) -> Result<Duration, Failed> {
-        let topic = format!("persistent://public/default/startup-{}", super::wall_clock_ms());
+    /// Publishes one message; returns the time since the process started when its receipt is here.
+    pub(crate) fn publish_to(&self, topic: &str) -> Result<Duration, Failed> {
         super::block_on(async {
-            let client = super::client(&self.address())?;
+            let client = super::pulsar::client(&self.address(), 1)?;
             // A batch of one would only wait for others.
             let options = ProducerOptions { batching: None, ..Default::default() };
-            let producer = client.producer(&topic, options).await.map_err(super::failed)?;
+            let producer = client.producer(topic, options).await.map_err(super::failed)?;
             producer.send(super::incompressible(1024)).await.map_err(super::failed)?;
             Ok(())
         })?;
@@ -80,7 +110,7 @@ impl Server {
     /// `kill -9` and the same folder again. The clock starts anew.
     pub(crate) fn kill_and_restart(&mut self) -> Result<(), Failed> {
         self.kill();
-        (self.child, self.started) = spawn(&self.binary, &self.folder, self.port, self.web_port)?;
+        (self.child, self.started) = spawn(&mut self.command)?;
         Ok(())
     }
 
@@ -91,12 +121,20 @@ impl Server {
         if status.success() { Ok(()) } else { Err(Failed(format!("the server did not stop cleanly: {status}"))) }
     }
 
-    pub(crate) fn target(&self, label: &str) -> Target {
-        Target { label: label.to_owned(), address: self.address(), pids: vec![self.child.id()] }
+    pub(crate) fn target(&self) -> Target {
+        Target {
+            kind: self.kind,
+            label: String::new(),
+            address: self.address(),
+            pids: vec![self.child.id()],
+            web: matches!(self.kind, Kind::Hulse | Kind::Pulsar)
+                .then(|| format!("http://127.0.0.1:{}", self.place.ports[1])),
+            folder: Some(self.place.folder.path().to_owned()),
+        }
     }
 
     pub(crate) fn address(&self) -> String {
-        format!("pulsar://127.0.0.1:{}", self.port)
+        format!("{}127.0.0.1:{}", if self.kind.is_kafka() { "" } else { "pulsar://" }, self.place.ports[0])
     }
 
     fn kill(&mut self) {
@@ -109,32 +147,41 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.kill();
-        let _ = fs::remove_dir_all(&self.folder);
     }
 }
 
-fn spawn(binary: &str, folder: &std::path::Path, port: u16, web_port: u16) -> Result<(Child, Instant), Failed> {
-    let started = now();
-    let child = Command::new(binary)
-        .args(["standalone", "--data-dir"])
-        .arg(folder)
-        .args(["--set", &format!("brokerServicePort={port}"), "--set", &format!("webServicePort={web_port}")])
-        .env("HULSE_LOG", "warn")
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .spawn()
-        .map_err(|error| Failed(format!("cannot start {binary}: {error}")))?;
-    Ok((child, started))
+impl Place {
+    pub(crate) fn new() -> Result<Self, Failed> {
+        // Below the ports that the system hands out: one of those could be taken by any connection while the server starts.
+        let first = 10_000 + (std::process::id() % 2000) as u16 * 10;
+        let mut free = (first..32_768).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+        let mut port = || free.next().ok_or_else(|| Failed("no free port".to_owned()));
+        Ok(Place { folder: Folder::new()?, ports: [port()?, port()?, port()?] })
+    }
 }
 
-/// Two ports that nobody listens on right now.
-fn free_ports() -> Result<(u16, u16), Failed> {
-    let port = || {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        Ok((listener.local_addr()?.port(), listener))
-    };
-    let failed = |error: std::io::Error| Failed(format!("no free port: {error}"));
-    let (first, _held) = port().map_err(failed)?;
-    let (second, _) = port().map_err(failed)?;
-    Ok((first, second))
+impl Folder {
+    pub(crate) fn new() -> Result<Self, Failed> {
+        static MADE: AtomicU32 = AtomicU32::new(0);
+        let path =
+            run::target().join(format!("bench-data-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed)));
+        let _ = fs::remove_dir_all(&path);
+        fs::create_dir_all(&path).map_err(|error| Failed(format!("cannot create {}: {error}", path.display())))?;
+        Ok(Folder(path))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+fn spawn(command: &mut Command) -> Result<(Child, Instant), Failed> {
+    let (started, child) = (now(), command.stdin(Stdio::null()).spawn());
+    Ok((child.map_err(|error| Failed(format!("cannot start {}: {error}", command.get_program().display())))?, started))
 }

@@ -1,11 +1,12 @@
 //! How long a start takes, on an empty folder and after `kill -9`.
 
+use std::process::Command;
 use std::time::Duration;
 
 use clap::Parser;
 use client::{ConsumerOptions, ProducerOptions};
 
-use super::figures::median;
+use super::figures::{median, ms};
 use super::process;
 use super::server::Server;
 use crate::run::{self, Failed};
@@ -22,21 +23,21 @@ const STARTS: usize = 10;
 const SETTLE: Duration = Duration::from_secs(3);
 
 pub(crate) fn startup(args: &StartupArgs) -> Result<(), Failed> {
-    if let Some(done) = super::again_in_release() {
+    if let Some(done) = super::again_optimised("referee") {
         return done;
     }
     let binary = run::release_binary()?;
     let size = std::fs::metadata(&binary).map_err(|error| Failed(format!("cannot read {binary}: {error}")))?.len();
     let (mut healthy, mut published, mut idle) = (Vec::new(), Vec::new(), Vec::new());
     for start in 1..=STARTS {
-        let mut server = Server::start(&binary)?;
-        let times = (server.wait_until_healthy()?, server.publish_one()?);
+        let mut server = Server::hulse(Command::new(&binary), &[])?;
+        let times = (server.wait_until_healthy()?, server.publish_to("startup")?);
         eprintln!("start {start}: healthy after {:?}, published after {:?}", times.0, times.1);
         healthy.push(ms(times.0));
         published.push(ms(times.1));
         if start == STARTS {
             std::thread::sleep(SETTLE);
-            idle.push(process::rss_bytes(&server.target("").pids)? as f64 / 1e6);
+            idle.push(process::rss_bytes(&server.target().pids)? as f64 / 1e6);
         }
         server.stop()?;
     }
@@ -46,14 +47,14 @@ pub(crate) fn startup(args: &StartupArgs) -> Result<(), Failed> {
     println!("| memory when idle | {:.1} MB |", median(idle));
     println!("| size of the binary | {:.1} MB |", size as f64 / 1e6);
     if let Some(gigabytes) = args.kill9_gb {
-        let mut server = Server::start(&binary)?;
+        let mut server = Server::hulse(Command::new(&binary), &[])?;
         server.wait_until_healthy()?;
         fill(&server, gigabytes)?;
         server.kill_and_restart()?;
-        let (healthy, published) = (server.wait_until_healthy()?, server.publish_one()?);
+        let (healthy, published) = (server.wait_until_healthy()?, server.publish_to("startup")?);
         println!("| start on {gigabytes} GB after kill -9 until healthy | {:.1} ms |", ms(healthy));
         println!("| … until a message to a new topic is durable | {:.1} ms |", ms(published));
-        let bytes = process::rss_bytes(&server.target("").pids)?;
+        let bytes = process::rss_bytes(&server.target().pids)?;
         println!("| … memory then | {:.1} MB |", bytes as f64 / 1e6);
         server.stop()?;
     }
@@ -65,7 +66,7 @@ pub(crate) fn startup(args: &StartupArgs) -> Result<(), Failed> {
 fn fill(server: &Server, gigabytes: u64) -> Result<(), Failed> {
     let topic = "persistent://public/default/fill";
     super::block_on(async {
-        let client = super::client(&server.address())?;
+        let client = super::pulsar::client(&server.address(), 1)?;
         let topics = [topic.to_owned()];
         let consumer = client.subscribe(&topics, "fill", ConsumerOptions::default()).await.map_err(super::failed)?;
         consumer.close().await;
@@ -81,8 +82,4 @@ fn fill(server: &Server, gigabytes: u64) -> Result<(), Failed> {
         }
         Ok(())
     })
-}
-
-fn ms(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1e3
 }

@@ -1,14 +1,67 @@
 //! Which server is measured.
 
+use std::path::PathBuf;
 use std::str::FromStr;
 
+use bytes::Bytes;
+use https::header::{CONTENT_TYPE, HeaderValue};
+use https::{Limits, Method, Request};
+
+use crate::run::{Failed, failed};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+pub(crate) enum Kind {
+    Hulse,
+    /// Only receives, syncs and sends
+    Floor,
+    /// The original
+    Pulsar,
+    /// With a sync before each answer
+    Kafka,
+    KafkaNoSync,
+    /// Any Pulsar server that somebody else has started.
+    #[default]
+    #[value(skip)]
+    Running,
+}
+
 /// One server: where it listens, and the processes whose work is counted together.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Target {
+    pub(crate) kind: Kind,
     pub(crate) label: String,
-    /// `pulsar://host:port`, or `pulsar+ssl://`.
+    /// `pulsar://host:port`, or `pulsar+ssl://`; of Kafka `host:port`.
     pub(crate) address: String,
     pub(crate) pids: Vec<u32>,
+    /// `http://host:port`
+    pub(crate) web: Option<String>,
+    pub(crate) folder: Option<PathBuf>,
+}
+
+impl Kind {
+    pub(crate) fn is_kafka(self) -> bool {
+        matches!(self, Kind::Kafka | Kind::KafkaNoSync)
+    }
+}
+
+impl Target {
+    /// An HTTP request that must succeed.
+    pub(crate) async fn ask(&self, method: Method, path: &str) -> Result<Bytes, Failed> {
+        self.send(method, path, String::new()).await
+    }
+
+    pub(crate) async fn send(&self, method: Method, path: &str, json: String) -> Result<Bytes, Failed> {
+        let url = self.web.clone().ok_or_else(|| Failed("the server's HTTP port is not known".to_owned()))? + path;
+        let mut request = Request { method, body: json.into(), ..Request::get(&url) };
+        request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let answer = https::send(request, Limits { time: super::PATIENCE, answer_bytes: 2 << 30 }, None)
+            .await
+            .map_err(failed)?;
+        match answer.status.is_success() {
+            true => Ok(answer.body),
+            false => Err(Failed(format!("{path}: {} {}", answer.status, String::from_utf8_lossy(&answer.body)))),
+        }
+    }
 }
 
 impl FromStr for Target {
@@ -20,7 +73,12 @@ impl FromStr for Target {
             let (url, pids) = rest.rsplit_once('@')?;
             let address = address(url)?;
             let pids: Option<Vec<u32>> = pids.split(',').map(|pid| pid.parse().ok().filter(|pid| *pid > 0)).collect();
-            (!label.is_empty()).then_some(Target { label: label.to_owned(), address, pids: pids? })
+            (!label.is_empty()).then_some(Target {
+                label: label.to_owned(),
+                address,
+                pids: pids?,
+                ..Default::default()
+            })
         };
         parse().ok_or_else(|| format!("cannot parse target `{text}`: expected LABEL=pulsar://HOST:PORT@PID[,PID]"))
     }
@@ -41,7 +99,12 @@ mod tests {
     #[test]
     fn targets_name_a_label_an_address_and_processes() {
         let check = |text: &str, label: &str, address: &str, pids: &[u32]| {
-            let expected = Target { label: label.to_owned(), address: address.to_owned(), pids: pids.to_vec() };
+            let expected = Target {
+                label: label.to_owned(),
+                address: address.to_owned(),
+                pids: pids.to_vec(),
+                ..Default::default()
+            };
             assert_eq!(text.parse(), Ok(expected), "{text}");
         };
         check("new=pulsar://127.0.0.1:6650@17", "new", "pulsar://127.0.0.1:6650", &[17]);

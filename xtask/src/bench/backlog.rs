@@ -1,0 +1,76 @@
+//! Backlogs: read by our own load, or written and read by the tools that come with a server.
+
+use https::Method;
+
+use super::figures::Figures;
+use super::load::Plan;
+use super::process::Meter;
+use super::pulsar::TOPICS_PATH;
+use super::{kafka, now, patiently, peers};
+use crate::run::{self, Failed, block_on};
+
+pub(crate) fn drain(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
+    let messages = plan.messages_of(megabytes);
+    block_on(patiently("filling", plan.fill(messages)))?;
+    // What writing has left to do is not a cost of reading.
+    std::thread::sleep(plan.warmup);
+    let meter = Meter::start(&plan.target.pids)?;
+    block_on(patiently("draining", plan.drain(messages)))?;
+    let (took, usage) = meter.read()?;
+    let delivered = (messages * plan.shape.subscriptions) as f64;
+    let mut figures = Figures::default();
+    figures.compare("MB/s out", delivered * plan.size as f64 / 1e6 / took.as_secs_f64());
+    figures.compare("CPU µs/msg", usage.cpu.as_secs_f64() * 1e6 / delivered);
+    Ok(figures)
+}
+
+/// `hulse perf`, by the time from its start to its end.
+pub(crate) fn hulse_tools(plan: &Plan, megabytes: u64, binary: &str) -> Result<Figures, Failed> {
+    let (Plan { name, size, target, .. }, messages) = (plan, plan.messages_of(megabytes));
+    block_on(async {
+        target.send(Method::PUT, &format!("{TOPICS_PATH}/{name}/partitions"), plan.shape.topics.to_string()).await?;
+        target.ask(Method::PUT, &format!("{TOPICS_PATH}/{name}/subscription/bench")).await
+    })?;
+    let mut figures = Figures::default();
+    let produce = format!("produce -s {size} -r 100000000 -o {} --warmup-time 0", plan.window);
+    let consume = format!("consume -ss bench -q {}", plan.receiver_queue);
+    for (title, what) in [("msg/s in", produce), ("msg/s out", consume)] {
+        let (line, started) = (format!("perf {what} -u {} -m {messages} {name}", target.address), now());
+        run::output(binary, &line.split(' ').collect::<Vec<_>>())?;
+        figures.compare(title, messages as f64 / (now() - started).as_secs_f64());
+    }
+    Ok(figures)
+}
+
+/// Kafka's tools, by the rates that they print: without the start of Java and the joining of a group.
+pub(crate) fn kafka_tools(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
+    let (Plan { name, size, .. }, address, messages) = (plan, &plan.target.address, plan.messages_of(megabytes));
+    block_on(patiently("creating the topic", kafka::create(plan)))?;
+    let produce = format!(
+        "ProducerPerformance --num-records {messages} --record-size {size} --throughput -1 \
+         --producer-props bootstrap.servers={address} acks=all linger.ms=1 batch.size=131072"
+    );
+    let consume = format!("ConsumerPerformance --messages {messages} --bootstrap-server {address}");
+    let mut figures = Figures::default();
+    for (title, what, field) in [("msg/s in", produce, 1), ("msg/s out", consume, 9)] {
+        let said = peers::kafka_tool(&format!("org.apache.kafka.tools.{what} --topic {name}"))?;
+        figures.compare(title, rate(&said, field).ok_or_else(|| Failed(format!("cannot find a rate in: {said}")))?);
+    }
+    Ok(figures)
+}
+
+/// The number that a field of the last line begins with.
+fn rate(said: &str, field: usize) -> Option<f64> {
+    said.lines().last()?.split(", ").nth(field)?.split(' ').next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::rate;
+
+    #[test]
+    fn the_last_line_has_the_rate_of_the_whole() {
+        assert_eq!(rate("5 sent, 1.0 a second\n9 sent, 2.5 a second, 3 ms\n", 1), Some(2.5));
+        assert_eq!(rate("no such topic", 1), None);
+    }
+}

@@ -1,0 +1,165 @@
+//! What happens beside a flow. Unloads and rollovers hit its own topic, everything else its neighbours.
+
+use std::time::Duration;
+
+use client::Producer;
+use futures_util::future::try_join_all;
+use https::Method;
+use tokio::time::sleep;
+
+use super::bare::Bare;
+use super::case::{Disturbance, Shape};
+use super::load::Plan;
+use super::{now, patiently, pulsar};
+use crate::run::{self, Failed, failed};
+
+pub(crate) struct Prepared<'a> {
+    disturbance: Disturbance,
+    plan: &'a Plan,
+    neighbour: Plan,
+    /// They keep their topics open.
+    producers: Vec<Producer>,
+    clients: Vec<Bare>,
+}
+
+const CATCH_UP_BYTES_PER_SECOND: u64 = 100_000_000;
+/// A client of ours that has been connected for so long comes back at once: what is measured is the server, not a back-off.
+const BETWEEN_UNLOADS: Duration = Duration::from_millis(3500);
+const BETWEEN_SCRAPES: Duration = Duration::from_millis(500);
+
+impl<'a> Prepared<'a> {
+    pub(crate) async fn new(disturbance: Disturbance, plan: &'a Plan) -> Result<Self, Failed> {
+        let mut neighbour = Plan { name: format!("{}-beside", plan.name), shape: Shape::PLAIN, ..plan.clone() };
+        let (mut producers, mut connected) = (Vec::new(), Vec::new());
+        match disturbance {
+            Disturbance::Unload | Disturbance::UnloadBundles | Disturbance::Rollover { .. } => {}
+            Disturbance::Compaction { megabytes } => {
+                // A tenth stays.
+                neighbour.shape.keys = Some(plan.messages_of(megabytes).div_ceil(10));
+                neighbour.fill(plan.messages_of(megabytes)).await?;
+            }
+            Disturbance::Trimming { megabytes } => neighbour.fill(plan.messages_of(megabytes)).await?,
+            Disturbance::CatchUp { megabytes } => {
+                neighbour.read_bytes_per_second = Some(CATCH_UP_BYTES_PER_SECOND);
+                neighbour.fill(plan.messages_of(megabytes)).await?;
+                if let Some(folder) = &plan.target.folder {
+                    drop_from_page_cache(&folder.to_string_lossy())?;
+                }
+            }
+            Disturbance::Scrapes { topics } => {
+                neighbour.shape.topics = topics;
+                producers = pulsar::populate(&neighbour).await?;
+            }
+            Disturbance::NewTopics { topics } => neighbour.shape.topics = topics,
+            Disturbance::Reconnects { clients } => {
+                neighbour.shape.topics = 100;
+                // Bare connections look nothing up, so the topics need their owner first.
+                producers = pulsar::populate(&neighbour).await?;
+                connected = connect(&neighbour, clients).await?;
+            }
+        }
+        Ok(Prepared { disturbance, plan, neighbour, producers, clients: connected })
+    }
+
+    /// How long the flow is measured without it; `None`: it is a setting of the server, and there from the start.
+    pub(crate) fn quiet_before(&self) -> Option<Duration> {
+        match self.disturbance {
+            Disturbance::Rollover { .. } => None,
+            Disturbance::Unload | Disturbance::UnloadBundles => Some(self.plan.measured.max(BETWEEN_UNLOADS)),
+            // The tail of a few seconds says little beside that of a minute.
+            Disturbance::CatchUp { megabytes } => {
+                let reading = Duration::from_secs(megabytes * 1_000_000 / CATCH_UP_BYTES_PER_SECOND);
+                Some(self.plan.measured.max(reading / 4))
+            }
+            _ => Some(self.plan.measured),
+        }
+    }
+
+    pub(crate) async fn happen(&mut self) -> Result<(), Failed> {
+        let (plan, neighbour) = (self.plan, &self.neighbour);
+        match self.disturbance {
+            Disturbance::Unload => repeat(plan, Method::PUT, &pulsar::path(plan, "unload"), BETWEEN_UNLOADS).await?,
+            Disturbance::UnloadBundles => {
+                repeat(plan, Method::PUT, "/admin/v2/namespaces/public/default/unload", BETWEEN_UNLOADS).await?
+            }
+            Disturbance::Rollover { .. } => await_rollover(plan).await?,
+            Disturbance::Compaction { .. } => patiently("compaction", compact(neighbour)).await?,
+            Disturbance::Trimming { .. } => {
+                drop(plan.target.ask(Method::DELETE, &pulsar::path(neighbour, "truncate")).await?)
+            }
+            Disturbance::CatchUp { megabytes } => {
+                patiently("catching up", neighbour.drain(plan.messages_of(megabytes))).await?
+            }
+            Disturbance::Scrapes { .. } => repeat(plan, Method::GET, "/metrics/", BETWEEN_SCRAPES).await?,
+            Disturbance::NewTopics { .. } => self.producers = pulsar::populate(neighbour).await?,
+            Disturbance::Reconnects { clients } => {
+                self.clients.clear();
+                self.clients = patiently("reconnecting", connect(neighbour, clients)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes what is not found by the name of the flow's own topics.
+    pub(crate) async fn remove(self) -> Result<(), Failed> {
+        if self.plan.target.web.is_none() { self.neighbour.remove().await } else { Ok(()) }
+    }
+}
+
+/// Asks for as long as a window lasts.
+async fn repeat(plan: &Plan, method: Method, path: &str, pause: Duration) -> Result<(), Failed> {
+    let end = now() + plan.measured;
+    loop {
+        plan.target.ask(method.clone(), path).await?;
+        if now() + pause >= end {
+            return Ok(());
+        }
+        sleep(pause).await;
+    }
+}
+
+/// A window without a rollover would prove nothing.
+async fn await_rollover(plan: &Plan) -> Result<(), Failed> {
+    let before = field(plan, "lastMessageId", "ledgerId").await?;
+    sleep(plan.measured).await;
+    let has_rolled = field(plan, "lastMessageId", "ledgerId").await? != before;
+    if has_rolled { Ok(()) } else { Err(Failed("no ledger was closed within the window".to_owned())) }
+}
+
+async fn compact(plan: &Plan) -> Result<(), Failed> {
+    plan.target.ask(Method::PUT, &pulsar::path(plan, "compaction")).await?;
+    loop {
+        match field(plan, "compaction", "status").await?.as_str() {
+            Some("RUNNING") => sleep(Duration::from_millis(100)).await,
+            Some("SUCCESS") => return Ok(()),
+            other => return Err(Failed(format!("compaction ended as {other:?}"))),
+        }
+    }
+}
+
+async fn field(plan: &Plan, verb: &str, name: &str) -> Result<serde_json::Value, Failed> {
+    let answer = plan.target.ask(Method::GET, &pulsar::path(plan, verb)).await?;
+    Ok(serde_json::from_slice::<serde_json::Value>(&answer).map_err(failed)?[name].clone())
+}
+
+/// All at once, each with a producer. Who is turned away, as by a limit on handshakes, comes again like an official client.
+async fn connect(plan: &Plan, clients: u64) -> Result<Vec<Bare>, Failed> {
+    let one = async |index| {
+        let mut backoff = Duration::from_millis(100);
+        loop {
+            match Bare::producing(&plan.target.address, pulsar::topic(plan, index % plan.shape.topics)).await {
+                Err(_) if backoff < Duration::from_secs(5) => sleep(backoff).await,
+                done => return done,
+            }
+            backoff *= 2;
+        }
+    };
+    try_join_all((0..clients).map(&one)).await
+}
+
+/// So that a backlog comes from the disk, however much memory the machine has.
+fn drop_from_page_cache(folder: &str) -> Result<(), Failed> {
+    run::command("sync", &["--file-system", folder], &[])?;
+    let each = "-ignore_readdir_race -type f -size +1M -exec dd if={} iflag=nocache count=0 status=none ;";
+    run::command("find", &[folder].into_iter().chain(each.split(' ')).collect::<Vec<_>>(), &[])
+}

@@ -1,0 +1,158 @@
+//! Messages in and out at the same time: producers on one thread, consumers on another, clock and disturbance on the caller's.
+
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::case::{Disturbance, Pace};
+use super::disturbance::Prepared;
+use super::figures::{Figures, ms};
+use super::load::{Load, Plan, beside, until};
+use super::process::{self, Meter};
+use super::server::Folder;
+use super::{floor, kafka, locked, patiently};
+use crate::run::{Failed, block_on, failed};
+
+pub(crate) fn run(plan: &Plan, pace: Pace, disturbance: Option<Disturbance>) -> Result<Figures, Failed> {
+    if plan.target.kind.is_kafka() {
+        block_on(patiently("creating the topic", kafka::create(plan)))?;
+    }
+    let load = Load::new(plan.clone());
+    let ending = Ending::default();
+    let figures = thread::scope(|threads| {
+        threads.spawn(|| ending.run(async { beside(load.consume(), std::future::pending::<()>()).await }));
+        threads.spawn(|| {
+            ending.run(async {
+                until(|| load.is_subscribed.load(Relaxed)).await;
+                load.produce(pace).await
+            })
+        });
+        threads.spawn(|| {
+            while matches!(pace, Pace::Rate { .. }) && !*ending.is_over.borrow() {
+                load.beat();
+            }
+        });
+        ending.run(async {
+            patiently("the first message of every topic", passed(&load, plan.shape.topics)).await?;
+            match disturbance {
+                None => steady(&load, pace).await,
+                Some(disturbance) => disturbed(&load, disturbance).await,
+            }
+        })
+    });
+    figures.ok_or_else(|| ending.failure.into_inner().unwrap_or(Failed("the load stopped early".to_owned())))
+}
+
+/// The first thread that ends, ends all.
+#[derive(Default)]
+struct Ending {
+    is_over: watch::Sender<bool>,
+    failure: OnceLock<Failed>,
+}
+
+impl Ending {
+    fn run<T>(&self, work: impl Future<Output = Result<T, Failed>>) -> Option<T> {
+        let mut is_over = self.is_over.subscribe();
+        let done = block_on(async {
+            // Work that is dropped leaves its connections to the runtime, which closes them.
+            tokio::select! {
+                done = work => done.map(Some),
+                _ = is_over.wait_for(|is_over| *is_over) => Ok(None),
+            }
+        });
+        let done = done.map_err(|why| self.failure.get_or_init(|| why));
+        self.is_over.send_replace(true);
+        done.ok().flatten()
+    }
+}
+
+async fn steady(load: &Load, pace: Pace) -> Result<Figures, Failed> {
+    let plan = &load.plan;
+    sleep(plan.warmup).await;
+    let (meter, published, consumed) =
+        (Meter::start(&plan.target.pids)?, load.published.load(Relaxed), load.consumed.load(Relaxed));
+    load.begin_window();
+    sleep(plan.measured).await;
+    let (window, usage) = meter.read()?;
+    let (published, consumed) =
+        ((load.published.load(Relaxed) - published) as f64, (load.consumed.load(Relaxed) - consumed) as f64);
+    let (rate, bytes) = (published / window.as_secs_f64(), published * plan.size as f64);
+    let rss_bytes = process::rss_bytes(&plan.target.pids)?;
+    finish(load).await?;
+
+    let mut figures = Figures::default();
+    match pace {
+        Pace::Rate { .. } => figures.show("msg/s in", rate),
+        Pace::Full | Pace::Single => figures.compare("msg/s in", rate),
+    }
+    if pace == Pace::Single {
+        let syncs = floor::syncs_per_second(Folder::new()?.path()).map_err(failed)?;
+        figures.show("disk syncs/s", syncs);
+        figures.show("msg/s ÷ syncs/s", rate / syncs);
+    }
+    figures.show("msg/s out", consumed / window.as_secs_f64());
+    figures.compare("CPU µs/msg", usage.cpu.as_secs_f64() * 1e6 / published);
+    figures.show("CPU s/GB", usage.cpu.as_secs_f64() * 1e9 / bytes);
+    figures.show("written/payload", usage.written_bytes as f64 / bytes);
+    figures.show("RSS MB", rss_bytes as f64 / 1e6);
+    show_last_window(load, &mut figures);
+    Ok(figures)
+}
+
+/// A quiet window, then one that lasts until the disturbance is over.
+async fn disturbed(load: &Load, disturbance: Disturbance) -> Result<Figures, Failed> {
+    let plan = &load.plan;
+    let mut prepared = patiently("preparing the disturbance", Prepared::new(disturbance, plan)).await?;
+    sleep(plan.warmup).await;
+    let first_us = load.now_us();
+    if let Some(quiet) = prepared.quiet_before() {
+        load.begin_window();
+        sleep(quiet).await;
+    }
+    load.begin_window();
+    let (began_us, window) = (load.now_us(), sleep(plan.measured));
+    prepared.happen().await?;
+    let ended_us = load.now_us();
+    window.await;
+    finish(load).await?;
+    prepared.remove().await?;
+
+    let mut figures = Figures::default();
+    locked(&load.publish).timeline.disturbed_us = Some(began_us - first_us..ended_us - first_us);
+    figures.show("disturbed for s", (ended_us - began_us) as f64 / 1e6);
+    show_last_window(load, &mut figures);
+    if let [(_, quiet), (_, disturbed)] = &locked(&load.publish).all[..] {
+        for (share, before, ratio) in [(0.99, "quiet p99", "p99 ÷ quiet"), (0.999, "quiet p99.9", "p99.9 ÷ quiet")] {
+            figures.show(before, ms(quiet.quantile(share)));
+            figures.compare(ratio, disturbed.quantile(share).div_duration_f64(quiet.quantile(share)));
+        }
+    }
+    Ok(figures)
+}
+
+/// Offers nothing more. What is under way must arrive, and its latency counts.
+async fn finish(load: &Load) -> Result<(), Failed> {
+    load.limit.store(0, Relaxed);
+    patiently("the last messages", passed(load, load.offered.load(Relaxed))).await
+}
+
+async fn passed(load: &Load, messages: u64) -> Result<(), Failed> {
+    until(|| load.has_passed(messages)).await;
+    Ok(())
+}
+
+fn show_last_window(load: &Load, figures: &mut Figures) {
+    let publish = locked(&load.publish);
+    if let Some((_, took)) = publish.all.last() {
+        for (title, share) in [("publish p50 ms", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)] {
+            figures.show(title, ms(took.quantile(share)));
+        }
+    }
+    if let Some((_, took)) = locked(&load.end_to_end).all.last().filter(|_| load.plan.shape.subscriptions > 0) {
+        figures.show("end to end p50 ms", ms(took.quantile(0.5)));
+    }
+    figures.timeline = Some(publish.timeline.clone());
+}

@@ -1,0 +1,58 @@
+//! What Hulse takes when no messages flow: empty, and with many topics.
+
+use std::time::Duration;
+
+use https::Method;
+
+use super::case::Shape;
+use super::figures::{Figures, ms};
+use super::load::Plan;
+use super::process::{Meter, rss_bytes};
+use super::server::Server;
+use super::{now, patiently, pulsar};
+use crate::run::{Failed, block_on};
+
+pub(crate) fn idle(plan: &Plan, healthy_after: Duration) -> Result<Figures, Failed> {
+    let mut figures = Figures::default();
+    figures.compare("healthy after ms", ms(healthy_after));
+    figures.compare("idle CPU %", block_on(rest(plan))?);
+    figures.compare("RSS MB", rss_bytes(&plan.target.pids)? as f64 / 1e6);
+    Ok(figures)
+}
+
+/// Each topic gets a message and keeps its producer, so that it stays open.
+pub(crate) fn create(plan: &Plan, topics: u64, server: &mut Server) -> Result<Figures, Failed> {
+    let plan = Plan { shape: Shape { topics, ..plan.shape }, ..plan.clone() };
+    let mut figures = Figures::default();
+    block_on(async {
+        let (empty_bytes, started) = (rss_bytes(&plan.target.pids)?, now());
+        let _producers = patiently("creating the topics", pulsar::populate(&plan)).await?;
+        figures.compare("created/s", topics as f64 / (now() - started).as_secs_f64());
+        figures.show("idle CPU %", rest(&plan).await?);
+        figures
+            .compare("KB each", rss_bytes(&plan.target.pids)?.saturating_sub(empty_bytes) as f64 / 1e3 / topics as f64);
+        for (title, path) in [
+            ("list ms", pulsar::TOPICS_PATH),
+            ("stats ms", &pulsar::path(&plan, "stats")),
+            ("/metrics ms", "/metrics/"),
+        ] {
+            let started = now();
+            plan.target.ask(Method::GET, path).await?;
+            figures.show(title, ms(now() - started));
+        }
+        Ok(())
+    })?;
+    server.kill_and_restart()?;
+    server.wait_until_healthy()?;
+    figures.compare("first publish after kill -9 ms", ms(server.publish_to(&pulsar::topic(&plan, topics / 2))?));
+    Ok(figures)
+}
+
+/// Leaves the server alone for a window. Returns its CPU in per cent of a core.
+async fn rest(plan: &Plan) -> Result<f64, Failed> {
+    tokio::time::sleep(plan.warmup).await;
+    let meter = Meter::start(&plan.target.pids)?;
+    tokio::time::sleep(plan.measured).await;
+    let (window, usage) = meter.read()?;
+    Ok(100.0 * usage.cpu.div_duration_f64(window))
+}

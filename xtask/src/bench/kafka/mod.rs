@@ -1,0 +1,109 @@
+//! The same load over Kafka's protocol: one topic with partitions, and for each subscription a consumer of all of them.
+//!
+//! Absent on purpose: groups, commits of offsets, idempotence and fetch sessions.
+
+mod wire;
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
+
+use super::bare::connect;
+use super::load::{Batch, Load, Plan, Schedule};
+use super::target::Kind;
+use super::{incompressible, wall_clock_ms};
+use crate::run::{Failed, failed};
+
+/// As in the Java producer. What becomes due while they are under way shares the next request, and its sync.
+const REQUESTS_UNDER_WAY: usize = 5;
+const REQUEST_BYTES: u64 = 900_000;
+
+/// Returns when every partition is served.
+pub(crate) async fn create(plan: &Plan) -> Result<(), Failed> {
+    let sync_after = if plan.target.kind == Kind::Kafka { 1 } else { i64::MAX }.to_string();
+    wire::changed(
+        &ask(plan, |out| wire::create(&plan.name, plan.shape.topics, ("flush.messages", &sync_after), out)).await?,
+    )?;
+    let mut offsets = vec![0; plan.shape.topics as usize];
+    while wire::fetched(&ask(plan, |out| wire::fetch(&plan.name, &offsets, 0, out)).await?, &mut offsets).is_err() {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
+}
+
+pub(crate) async fn remove(plan: &Plan) -> Result<(), Failed> {
+    wire::changed(&ask(plan, |out| wire::delete(&plan.name, out)).await?)
+}
+
+pub(crate) async fn produce(load: &Load, mut schedule: Schedule<'_>) -> Result<(), Failed> {
+    let plan = &load.plan;
+    let (mut reader, mut writer) = connect(&plan.target.address).await?.into_split();
+    let (due, mut waiting) = mpsc::channel(plan.window as usize);
+    // One more is in the hands of `receive`.
+    let (sent, mut under_way) = mpsc::channel::<Vec<Batch>>(REQUESTS_UNDER_WAY - 1);
+    let offer = async {
+        while due.send(schedule.next().await).await.is_ok() {}
+        Ok(())
+    };
+    let send = async {
+        let (payload, mut request) = (incompressible(plan.size as usize), Vec::new());
+        while let (Ok(place), Some(first)) = (sent.reserve().await, waiting.recv().await) {
+            let (mut batches, mut messages) = (vec![first], first.messages);
+            while messages * plan.size < REQUEST_BYTES
+                && let Ok(batch) = waiting.try_recv()
+            {
+                messages += batch.messages;
+                batches.push(batch);
+            }
+            wire::produce(&plan.name, &batches, &payload, wall_clock_ms(), &mut request);
+            place.send(batches);
+            writer.write_all(&request).await.map_err(failed)?;
+        }
+        Ok(())
+    };
+    let receive = async {
+        let mut buffer = Vec::new();
+        while let Some(batches) = under_way.recv().await {
+            wire::produced(answer(&mut reader, &mut buffer).await?)?;
+            batches.into_iter().for_each(|batch| load.on_published(batch));
+        }
+        Ok(())
+    };
+    tokio::try_join!(offer, send, receive).map(drop)
+}
+
+pub(crate) async fn consume(load: &Load) -> Result<(), Failed> {
+    load.is_subscribed.store(true, Relaxed);
+    try_join_all((0..load.plan.shape.subscriptions).map(|_| take(load))).await.map(drop)
+}
+
+async fn take(load: &Load) -> Result<(), Failed> {
+    let mut socket = connect(&load.plan.target.address).await?;
+    let mut offsets = vec![0; load.plan.shape.topics as usize];
+    let (mut request, mut buffer) = (Vec::new(), Vec::new());
+    loop {
+        wire::fetch(&load.plan.name, &offsets, 500, &mut request);
+        socket.write_all(&request).await.map_err(failed)?;
+        for batch in wire::fetched(answer(&mut socket, &mut buffer).await?, &mut offsets)? {
+            load.on_consumed(batch).await;
+        }
+    }
+}
+
+async fn ask(plan: &Plan, write: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, Failed> {
+    let (mut socket, mut buffer) = (connect(&plan.target.address).await?, Vec::new());
+    write(&mut buffer);
+    socket.write_all(&buffer).await.map_err(failed)?;
+    Ok(answer(&mut socket, &mut buffer).await?.to_vec())
+}
+
+/// Without its size and id.
+async fn answer<'a>(socket: &mut (impl AsyncRead + Unpin), buffer: &'a mut Vec<u8>) -> Result<&'a [u8], Failed> {
+    let bytes = socket.read_u32().await.map_err(failed)? as usize;
+    buffer.resize(bytes.max(buffer.len()), 0);
+    socket.read_exact(&mut buffer[..bytes]).await.map_err(failed)?;
+    Ok(&buffer[4..bytes])
+}

@@ -1,0 +1,240 @@
+//! The four requests of Kafka's protocol that a load needs, each about one topic, in versions without tagged fields.
+//!
+//! Answers come from a server that the referee has started: one that is cut short is a panic.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut};
+
+use crate::bench::load::Batch;
+use crate::run::Failed;
+
+/// Key and version.
+struct Api(i16, i16);
+
+const PRODUCE: Api = Api(0, 3);
+const FETCH: Api = Api(1, 4);
+const CREATE_TOPICS: Api = Api(19, 2);
+const DELETE_TOPICS: Api = Api(20, 1);
+const TIMEOUT_MS: i32 = 30_000;
+
+pub(super) fn create(topic: &str, partitions: u64, (key, value): (&str, &str), out: &mut Vec<u8>) {
+    request(CREATE_TOPICS, out, |out| {
+        one_topic(topic, out);
+        out.put_u32(partitions as u32);
+        out.put_i16(1); // Replicas.
+        out.put_i32(0); // Assignments.
+        out.put_i32(1); // Settings.
+        string(key, out);
+        string(value, out);
+        out.put_i32(TIMEOUT_MS);
+        out.put_u8(0); // Not a dry run.
+    });
+}
+
+pub(super) fn delete(topic: &str, out: &mut Vec<u8>) {
+    request(DELETE_TOPICS, out, |out| {
+        one_topic(topic, out);
+        out.put_i32(TIMEOUT_MS);
+    });
+}
+
+/// The answer to [`create`] or [`delete`].
+pub(super) fn changed(mut answer: &[u8]) -> Result<(), Failed> {
+    answer.advance(4); // Throttling.
+    skip_topic(&mut answer);
+    error_code(&mut answer)
+}
+
+/// Batches for the same partition become one.
+pub(super) fn produce(topic: &str, batches: &[Batch], payload: &[u8], now_ms: u64, out: &mut Vec<u8>) {
+    let mut partitions = BTreeMap::<usize, Vec<Batch>>::new();
+    batches.iter().for_each(|batch| partitions.entry(batch.topic).or_default().push(*batch));
+    request(PRODUCE, out, |out| {
+        out.put_i16(-1); // No transaction.
+        out.put_i16(-1); // `acks=all`
+        out.put_i32(TIMEOUT_MS);
+        one_topic(topic, out);
+        out.put_u32(partitions.len() as u32);
+        for (partition, batches) in partitions {
+            out.put_u32(partition as u32);
+            sized(out, |out| write_records(&batches, payload, now_ms, out));
+        }
+    });
+}
+
+pub(super) fn produced(mut answer: &[u8]) -> Result<(), Failed> {
+    skip_topic(&mut answer);
+    for _ in 0..answer.get_u32() {
+        answer.advance(4); // Partition.
+        error_code(&mut answer)?;
+        answer.advance(16); // Offset and time.
+    }
+    Ok(())
+}
+
+/// With the limits of the Java consumer.
+pub(super) fn fetch(topic: &str, offsets: &[u64], wait_ms: u32, out: &mut Vec<u8>) {
+    request(FETCH, out, |out| {
+        out.put_i32(-1); // Not a replica.
+        out.put_u32(wait_ms);
+        out.put_i32(1); // Bytes at least,
+        out.put_i32(50 << 20); // and at most.
+        out.put_u8(0); // Also what is not committed.
+        one_topic(topic, out);
+        out.put_u32(offsets.len() as u32);
+        for (partition, offset) in (0..).zip(offsets) {
+            out.put_u32(partition);
+            out.put_u64(*offset);
+            out.put_i32(1 << 20);
+        }
+    });
+}
+
+/// Moves `offsets` past what has come.
+pub(super) fn fetched(mut answer: &[u8], offsets: &mut [u64]) -> Result<Vec<Batch>, Failed> {
+    answer.advance(4); // Throttling.
+    skip_topic(&mut answer);
+    let mut batches = Vec::new();
+    for _ in 0..answer.get_u32() {
+        let partition = answer.get_u32() as usize;
+        error_code(&mut answer)?;
+        answer.advance(20); // Two ends of the log, and no aborted transactions.
+        let bytes = answer.get_i32().max(0) as usize;
+        batches.extend(read_records(&answer[..bytes], partition, &mut offsets[partition])?);
+        answer.advance(bytes);
+    }
+    Ok(batches)
+}
+
+/// The key of a record is the time at which it was due.
+fn write_records(batches: &[Batch], payload: &[u8], now_ms: u64, out: &mut Vec<u8>) {
+    let count: u64 = batches.iter().map(|batch| batch.messages).sum();
+    out.put_u64(0); // The offset is the server's to give.
+    sized(out, |out| {
+        out.put_i32(-1); // Epoch of the leader.
+        out.put_u8(2); // Format.
+        prefixed(out, crc32c::crc32c, |out| {
+            out.put_u16(0); // Attributes.
+            out.put_u32(count as u32 - 1);
+            out.put_u64(now_ms);
+            out.put_u64(now_ms);
+            out.put_bytes(0xff, 14); // No producer id, epoch or sequence.
+            out.put_u32(count as u32);
+            let mut head = Vec::new();
+            for (index, due_us) in
+                batches.iter().flat_map(|batch| (0..batch.messages).map(|_| batch.due_us)).enumerate()
+            {
+                head.clear();
+                head.put_u16(0); // Attributes, and time since the first.
+                put_varint(index, &mut head);
+                put_varint(8, &mut head);
+                head.put_u64(due_us);
+                put_varint(payload.len(), &mut head);
+                put_varint(head.len() + payload.len() + 1, out);
+                out.put_slice(&head);
+                out.put_slice(payload);
+                out.put_u8(0); // Headers.
+            }
+        });
+    });
+}
+
+/// The last batch may be cut off; it comes again.
+fn read_records(mut bytes: &[u8], partition: usize, offset: &mut u64) -> Result<Vec<Batch>, Failed> {
+    let mut batches: Vec<Batch> = Vec::new();
+    while bytes.len() >= 12 {
+        let (first, length) = (bytes.get_u64(), bytes.get_u32() as usize);
+        let Some(mut records) = bytes.split_off(..length) else { break };
+        records.advance(5);
+        if first != *offset || records.get_u32() != crc32c::crc32c(records) {
+            return Err(Failed(format!("the batch at offset {offset} is missing or damaged")));
+        }
+        records.advance(36);
+        for _ in 0..records.get_u32() {
+            let length = get_varint(&mut records);
+            let mut record = &records[2..length];
+            records.advance(length);
+            let (_index, _key_bytes, due_us) = (get_varint(&mut record), get_varint(&mut record), record.get_u64());
+            match batches.last_mut() {
+                Some(last) if last.due_us == due_us => last.messages += 1,
+                _ => batches.push(Batch { topic: partition, messages: 1, due_us }),
+            }
+            *offset += 1;
+        }
+    }
+    Ok(batches)
+}
+
+/// Replaces what `out` holds.
+fn request(Api(key, version): Api, out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
+    out.clear();
+    sized(out, |out| {
+        out.put_i16(key);
+        out.put_i16(version);
+        out.put_i32(0); // Answers come in order and need no id.
+        string("bench", out);
+        body(out);
+    });
+}
+
+fn sized(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
+    prefixed(out, |body| body.len() as u32, body);
+}
+
+fn prefixed(out: &mut Vec<u8>, prefix: fn(&[u8]) -> u32, body: impl FnOnce(&mut Vec<u8>)) {
+    out.put_u32(0);
+    let start = out.len();
+    body(out);
+    let prefix = prefix(&out[start..]);
+    out[start - 4..start].copy_from_slice(&prefix.to_be_bytes());
+}
+
+fn one_topic(topic: &str, out: &mut Vec<u8>) {
+    out.put_i32(1);
+    string(topic, out);
+}
+
+fn skip_topic(answer: &mut &[u8]) {
+    let (_count, length) = (answer.get_u32(), answer.get_u16());
+    answer.advance(length.into());
+}
+
+fn string(text: &str, out: &mut Vec<u8>) {
+    out.put_u16(text.len() as u16);
+    out.put_slice(text.as_bytes());
+}
+
+fn error_code(answer: &mut &[u8]) -> Result<(), Failed> {
+    match answer.get_i16() {
+        0 => Ok(()),
+        code => Err(Failed(format!("Kafka answers with error {code}"))),
+    }
+}
+
+/// The lowest bit is the sign.
+fn put_varint(value: usize, out: &mut Vec<u8>) {
+    prost::encoding::encode_varint(2 * value as u64, out);
+}
+
+fn get_varint(bytes: &mut &[u8]) -> usize {
+    prost::encoding::decode_varint(bytes).expect("the checksum says that we wrote it") as usize / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_are_read_whole_and_in_order_or_not_at_all() {
+        let batches = [Batch { topic: 3, messages: 200, due_us: 7 }, Batch { topic: 3, messages: 1, due_us: 9 }];
+        let mut bytes = Vec::new();
+        write_records(&batches, &[1; 100], 5, &mut bytes);
+        let read = |bytes: &[u8], mut offset| read_records(bytes, 3, &mut offset).ok().map(|read| (read, offset));
+        assert_eq!(read(&bytes, 0), Some((batches.to_vec(), 201)));
+        assert_eq!(read(&bytes[..500], 0), Some((vec![], 0)));
+        assert_eq!(read(&bytes, 1), None);
+        bytes[500] ^= 1;
+        assert_eq!(read(&bytes, 0), None);
+    }
+}

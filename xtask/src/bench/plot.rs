@@ -1,0 +1,86 @@
+//! Latency over time, as SVG.
+
+use std::ops::Range;
+
+/// Times are microseconds since the first window began.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Timeline {
+    /// For each slot, the longest time that a message took which was due in it; 0: none was due.
+    worst_us: Vec<u64>,
+    pub(crate) disturbed_us: Option<Range<u64>>,
+}
+
+const SLOT_US: u64 = 50_000;
+const COLOURS: [&str; 6] = ["#1f5fbf", "#777777", "#c8501e", "#2a8a4a", "#8a3fa8", "#a88a00"];
+/// The drawing area, in pixels. It spans five powers of ten from 0.1 ms.
+const LEFT: f64 = 60.0;
+const WIDTH: f64 = 560.0;
+const TOP: f64 = 30.0;
+const HEIGHT: f64 = 150.0;
+
+impl Timeline {
+    pub(crate) fn record(&mut self, span_us: Range<u64>) {
+        let slot = (span_us.start / SLOT_US) as usize;
+        if self.worst_us.len() <= slot {
+            self.worst_us.resize(slot + 1, 0);
+        }
+        self.worst_us[slot] = self.worst_us[slot].max(span_us.end - span_us.start);
+    }
+}
+
+/// A line for each server; the time of its disturbance is shaded.
+pub(crate) fn svg(title: &str, lines: &[(&str, &Timeline)]) -> String {
+    let length_us = lines.iter().map(|(_, line)| line.worst_us.len() as u64).fold(1, u64::max) * SLOT_US;
+    let x = |at_us: u64| (LEFT + WIDTH * at_us.min(length_us) as f64 / length_us as f64).round();
+    let mut parts = vec![
+        "<svg xmlns='http://www.w3.org/2000/svg' width='640' height='220' font-family='sans-serif' font-size='11'>"
+            .to_owned(),
+        "<rect width='640' height='220' fill='white'/>".to_owned(),
+        format!("<text x='{LEFT}' y='18'>{}: slowest publish of every 50 ms</text>", escaped(title)),
+    ];
+    for (power, label) in (2..).zip(["0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s"]) {
+        let y = y(10_u64.pow(power));
+        parts.push(format!("<path d='M{LEFT} {y}h{WIDTH}' stroke='#ddd'/>"));
+        parts.push(format!("<text x='54' y='{}' text-anchor='end'>{label}</text>", y + 4.0));
+    }
+    for second in (0..=length_us / 1_000_000).step_by(length_us.div_ceil(10_000_000) as usize) {
+        parts.push(format!("<text x='{}' y='195' text-anchor='middle'>{second} s</text>", x(second * 1_000_000)));
+    }
+    for (index, ((label, line), colour)) in lines.iter().zip(COLOURS.iter().cycle()).enumerate() {
+        if let Some(span) = &line.disturbed_us {
+            let (from, to) = (x(span.start), x(span.end) + 1.0);
+            parts.push(format!("<path d='M{from} {TOP}H{to}v{HEIGHT}H{from}' fill='{colour}' opacity='0.12'/>"));
+        }
+        let slots = (0..).zip(&line.worst_us).filter(|(_, worst)| **worst > 0);
+        let points: Vec<String> = slots.map(|(slot, worst)| format!("{},{}", x(slot * SLOT_US), y(*worst))).collect();
+        parts.push(format!("<polyline points='{}' fill='none' stroke='{colour}'/>", points.join(" ")));
+        parts.push(format!(
+            "<text x='{}' y='212' fill='{colour}'>{}</text>",
+            LEFT + 95.0 * index as f64,
+            escaped(label)
+        ));
+    }
+    parts.join("\n") + "\n</svg>\n"
+}
+
+fn y(took_us: u64) -> f64 {
+    let share = ((took_us as f64).log10() - 2.0) / 5.0;
+    (TOP + HEIGHT * (1.0 - share.clamp(0.0, 1.0))).round()
+}
+
+fn escaped(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_worst_of_each_slot_is_drawn_where_it_was_due() {
+        let mut line = Timeline::default();
+        [0..1000, 10..20, 150_000..1_150_000].into_iter().for_each(|span| line.record(span));
+        let drawn = svg("case", &[("a<b", &line)]);
+        assert!(drawn.contains("points='60,150 480,60'") && drawn.contains("a&lt;b"), "{drawn}");
+    }
+}

@@ -1,0 +1,196 @@
+//! A load over Pulsar's protocol, by our own client.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use client::{
+    Batching, Client, ClientConf, ClientOptions, Consumer, ConsumerOptions, InitialPosition, OutgoingMessage, Producer,
+    ProducerOptions, Receipt, SubscriptionType,
+};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use https::Method;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::case::Shape;
+use super::incompressible;
+use super::load::{Acks, Batch, Load, Plan, Schedule, beside};
+use crate::run::{Failed, failed};
+
+pub(crate) const TOPICS_PATH: &str = "/admin/v2/persistent/public/default";
+/// Requests under way while many things are opened.
+const AT_ONCE: usize = 500;
+/// Consumers of a topic have a connection each, up to so many.
+const CONNECTIONS: u64 = 100;
+
+/// Credentials and certificates are those of `client.conf`, as for the tools.
+pub(crate) fn client(address: &str, connections: u64) -> Result<Client, Failed> {
+    let url = address.parse().map_err(failed)?;
+    let options =
+        ClientConf::find(None, &["PULSAR_CLIENT_CONF"]).and_then(|conf| conf.options(&url)).map_err(failed)?;
+    Ok(Client::new(url, ClientOptions { connections_per_broker: connections as usize, ..options }))
+}
+
+pub(crate) fn topic(plan: &Plan, index: u64) -> String {
+    format!("persistent://public/default/{}-{index}", plan.name)
+}
+
+/// Where the first topic is administered.
+pub(crate) fn path(plan: &Plan, verb: &str) -> String {
+    format!("{TOPICS_PATH}/{}-0/{verb}", plan.name)
+}
+
+/// Creates the topics with their subscriptions.
+pub(crate) async fn create(plan: &Plan) -> Result<(), Failed> {
+    for consumer in consumers(plan).await? {
+        consumer.close().await;
+    }
+    Ok(())
+}
+
+/// Deletes the topics whose names begin as the plan says; of a server that others have started, only their subscriptions.
+pub(crate) async fn remove(plan: &Plan) -> Result<(), Failed> {
+    if plan.target.web.is_none() {
+        // Until the server has seen that the load's consumers are gone, it refuses others.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        for consumer in consumers(&Plan { shape: Shape { shared: None, ..plan.shape }, ..plan.clone() }).await? {
+            consumer.unsubscribe().await.map_err(failed)?;
+        }
+        return Ok(());
+    }
+    let topics: Vec<String> =
+        serde_json::from_slice(&plan.target.ask(Method::GET, TOPICS_PATH).await?).map_err(failed)?;
+    for name in topics.iter().filter_map(|topic| topic.rsplit('/').next()).filter(|name| name.starts_with(&plan.name)) {
+        plan.target.ask(Method::DELETE, &format!("{TOPICS_PATH}/{name}?force=true")).await?;
+    }
+    Ok(())
+}
+
+/// One for each topic, on one connection.
+pub(crate) async fn producers(plan: &Plan, options: ProducerOptions) -> Result<Vec<Producer>, Failed> {
+    let client = client(&plan.target.address, 1)?;
+    many(0..plan.shape.topics, async |index| {
+        client.producer(&topic(plan, index), options.clone()).await.map_err(failed)
+    })
+    .await
+}
+
+/// Opens every topic and stores one message in it.
+pub(crate) async fn populate(plan: &Plan) -> Result<Vec<Producer>, Failed> {
+    let producers = producers(plan, ProducerOptions { batching: None, ..Default::default() }).await?;
+    let payload = incompressible(16);
+    many(&producers, async |producer| producer.send(payload.clone()).await.map_err(failed)).await?;
+    Ok(producers)
+}
+
+pub(crate) async fn produce(load: &Arc<Load>, mut schedule: Schedule<'_>) -> Result<(), Failed> {
+    let plan = &load.plan;
+    let (failure, mut failures) = mpsc::channel(1);
+    let counted = load.clone();
+    let on_receipt = move |receipt: &Receipt| match &receipt.outcome {
+        Ok(_) => receipt.tags.iter().for_each(|&(due_us, messages)| {
+            counted.on_published(Batch { topic: 0, messages: messages.into(), due_us })
+        }),
+        // The first one is enough.
+        Err(error) => drop(failure.try_send(Failed(format!("a message was not stored: {error}")))),
+    };
+    // The schedule ends batches and keeps the window.
+    let batching = Batching { max_messages: 1000, max_bytes: 4 << 20, max_delay: Duration::from_secs(1) };
+    let options = ProducerOptions {
+        batching: plan.shape.is_batched.then_some(batching),
+        max_pending_messages: usize::MAX,
+        max_pending_bytes: usize::MAX,
+        on_receipt: Some(Arc::new(on_receipt)),
+        ..Default::default()
+    };
+    let producers = producers(plan, options).await?;
+    let payload = incompressible(plan.size as usize);
+    let mut keys = (0..plan.shape.keys.unwrap_or(0)).cycle();
+    let send = async {
+        loop {
+            let Batch { topic, messages, due_us } = schedule.next().await;
+            for _ in 0..messages {
+                let message = OutgoingMessage {
+                    payload: payload.clone(),
+                    key: keys.next().map(|key| key.to_string()),
+                    // How old it is when it arrives. No server looks at it.
+                    event_time_ms: Some(due_us),
+                    tag: Some(due_us),
+                    ..Default::default()
+                };
+                producers[topic].queue(message).await.map_err(failed)?;
+            }
+            producers[topic].end_batches();
+        }
+    };
+    beside(send, failures.recv()).await?.map_or(Ok(()), Err)
+}
+
+pub(crate) async fn consume(load: &Arc<Load>) -> Result<(), Failed> {
+    let mut tasks: JoinSet<_> =
+        consumers(&load.plan).await?.into_iter().map(|consumer| take(load.clone(), consumer)).collect();
+    load.is_subscribed.store(true, Relaxed);
+    tasks.join_next().await.map_or(Ok(()), |ended| ended.map_err(failed)?)
+}
+
+async fn consumers(plan: &Plan) -> Result<Vec<Consumer>, Failed> {
+    let Shape { topics, subscriptions, shared, keys, .. } = plan.shape;
+    let of_a_topic = subscriptions * shared.unwrap_or(1);
+    let client = client(&plan.target.address, of_a_topic.clamp(1, CONNECTIONS))?;
+    let options = ConsumerOptions {
+        subscription_type: match (shared, keys) {
+            (None, _) => SubscriptionType::Exclusive,
+            (Some(_), None) => SubscriptionType::Shared,
+            (Some(_), Some(_)) => SubscriptionType::KeyShared,
+        },
+        initial_position: InitialPosition::Earliest,
+        receiver_queue: plan.receiver_queue,
+        ..Default::default()
+    };
+    let subscribe = async |index| {
+        let name = format!("bench-{}", index % subscriptions);
+        client.subscribe(&[topic(plan, index / of_a_topic)], &name, options.clone()).await.map_err(failed)
+    };
+    many(0..topics * of_a_topic, subscribe).await
+}
+
+async fn take(load: Arc<Load>, consumer: Consumer) -> Result<(), Failed> {
+    let mut expected = 0;
+    // Messages that were due together and are here together share a reading of the clock.
+    let mut batch = Batch { topic: 0, messages: 0, due_us: 0 };
+    loop {
+        let here = consumer.try_receive().transpose().map_err(failed)?;
+        if batch.messages > 0 && here.as_ref().is_none_or(|message| message.event_time_ms != batch.due_us) {
+            load.on_consumed(batch).await;
+            batch.messages = 0;
+        }
+        let message = match here {
+            Some(message) => message,
+            None => consumer.receive().await.map_err(failed)?,
+        };
+        match load.plan.acks {
+            Acks::Individual => consumer.acknowledge(message.id()),
+            Acks::Cumulative => consumer.acknowledge_cumulative(message.id()),
+        }
+        .map_err(failed)?;
+        if load.plan.shape.shared.is_none() {
+            match message.sequence_id.cmp(&expected) {
+                // After an unload, what was not acknowledged comes again.
+                std::cmp::Ordering::Less => continue,
+                std::cmp::Ordering::Equal => expected += 1,
+                std::cmp::Ordering::Greater => {
+                    return Err(Failed(format!("message {} came instead of {expected}", message.sequence_id)));
+                }
+            }
+        }
+        (batch.messages, batch.due_us) = (batch.messages + 1, message.event_time_ms);
+    }
+}
+
+async fn many<I, T>(
+    items: impl IntoIterator<Item = I>,
+    work: impl AsyncFn(I) -> Result<T, Failed>,
+) -> Result<Vec<T>, Failed> {
+    stream::iter(items).map(|item| work(item)).buffered(AT_ONCE).try_collect().await
+}

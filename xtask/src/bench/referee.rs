@@ -1,0 +1,217 @@
+//! Who runs when. Hulse and the floor start anew for every run and take turns within a case, so that noise of the machine meets all of
+//! them. A Java server takes too long to start and to warm up for that: each has the machine afterwards, for all its cases.
+
+use std::time::Duration;
+
+use super::case::{Case, Disturbance, Work};
+use super::figures::{self, Figures, Row};
+use super::load::Plan;
+use super::server::Server;
+use super::suites::Subject;
+use super::target::{Kind, Target};
+use super::{Args, backlog, flow, footprint, now, peers, plot};
+use crate::run::{self, Failed, block_on, failed};
+
+pub(crate) struct Contestant {
+    pub(crate) label: String,
+    pub(crate) entry: Entry,
+}
+
+pub(crate) enum Entry {
+    Hulse { binary: String },
+    Floor,
+    Java(Kind),
+    Running(Target),
+}
+
+/// One case on one contestant.
+struct Heat<'a> {
+    subject: usize,
+    case: &'a Case,
+    entry: &'a Entry,
+    row: Row,
+    failure: Option<String>,
+}
+
+/// Many small entries, so that what is run for each gets compiled; then large ones.
+const JAVA_WARMUP: [&str; 4] = ["single", "full+size-100+partitions-16", "single", "rate-20000"];
+
+/// A run that fails ends only its own row.
+pub(crate) fn run(args: &Args, subjects: &[Subject], contestants: &[Contestant]) -> Result<(), Failed> {
+    let mut heats = heats(subjects, contestants);
+    if heats.is_empty() {
+        return Err(Failed("none of these servers can run any of these cases".to_owned()));
+    }
+    take_turns(args, heats.iter_mut().filter(|heat| !matches!(heat.entry, Entry::Java(_))).collect(), None);
+    for kinds in [&[Kind::Pulsar][..], &[Kind::Kafka, Kind::KafkaNoSync]] {
+        let own: Vec<_> = heats.iter_mut().filter(|heat| kinds.contains(&heat.entry.kind())).collect();
+        if !own.is_empty() {
+            let started = if kinds[0].is_kafka() { peers::kafka() } else { peers::pulsar() };
+            match started.and_then(|server| warm_up(args, server)) {
+                Ok(server) => take_turns(args, own, Some(&server)),
+                Err(Failed(why)) => own.into_iter().for_each(|heat| heat.failure = Some(why.clone())),
+            }
+        }
+    }
+    report(args, subjects, &heats)
+}
+
+impl Entry {
+    fn kind(&self) -> Kind {
+        match self {
+            Entry::Hulse { .. } => Kind::Hulse,
+            Entry::Floor => Kind::Floor,
+            Entry::Java(kind) => *kind,
+            Entry::Running(target) => target.kind,
+        }
+    }
+}
+
+fn heats<'a>(subjects: &'a [Subject], contestants: &'a [Contestant]) -> Vec<Heat<'a>> {
+    let mut heats = Vec::new();
+    for (subject, Subject { servers, cases, .. }) in subjects.iter().enumerate() {
+        let is_invited = |one: &&Contestant| one.entry.kind() == Kind::Running || servers.contains(&one.entry.kind());
+        for case in cases {
+            for Contestant { label, entry } in contestants.iter().filter(is_invited) {
+                let row = Row { case: case.to_string(), server: label.clone(), runs: Vec::new() };
+                match can_run(entry.kind(), case) {
+                    true => heats.push(Heat { subject, case, entry, row, failure: None }),
+                    false => eprintln!("{case} is no case for {label}"),
+                }
+            }
+        }
+    }
+    heats
+}
+
+fn can_run(kind: Kind, case: &Case) -> bool {
+    match (kind, case.work, case.disturbance) {
+        (Kind::Hulse, _, _) | (Kind::Floor, Work::Flow(_), None) => true,
+        (Kind::Floor, _, _) | (_, Work::Idle | Work::Create { .. }, _) | (_, _, Some(Disturbance::Rollover { .. })) => {
+            false
+        }
+        (_, Work::Tools { .. }, _) => kind.is_kafka(),
+        (Kind::Pulsar, _, _) | (Kind::Running, _, None | Some(Disturbance::CatchUp { .. })) => true,
+        (Kind::Kafka | Kind::KafkaNoSync, _, None | Some(Disturbance::CatchUp { .. })) => case.shape.shared.is_none(),
+        (_, _, Some(_)) => false,
+    }
+}
+
+fn warm_up(args: &Args, mut server: Server) -> Result<Server, Failed> {
+    server.wait_until_healthy()?;
+    let measured = Duration::from_secs(args.java_warmup) / JAVA_WARMUP.len() as u32;
+    for case in JAVA_WARMUP {
+        let case = case.parse().map_err(Failed)?;
+        let plan = args.plan(&case, server.target());
+        measure_and_remove(&case, &Plan { warmup: Duration::ZERO, measured, ..plan })?;
+    }
+    Ok(server)
+}
+
+fn take_turns(args: &Args, mut heats: Vec<&mut Heat>, java: Option<&Server>) {
+    for heats in heats.chunk_by_mut(|one, next| one.case == next.case) {
+        for round in 1..=if heats[0].case.is_long() { 1 } else { args.rounds } {
+            for heat in heats.iter_mut().filter(|heat| heat.failure.is_none()) {
+                let (started, outcome) = (now(), run_once(args, heat, java));
+                let line = outcome.as_ref().map_or_else(|Failed(why)| format!("FAILED: {why}"), Figures::line);
+                eprintln!("{} round {round} {} ({:.0?}): {line}", heat.case, heat.row.server, now() - started);
+                match outcome {
+                    Ok(figures) => heat.row.runs.push(figures),
+                    Err(Failed(why)) => heat.failure = Some(why),
+                }
+            }
+        }
+    }
+}
+
+fn run_once(args: &Args, &Heat { case, entry, .. }: &Heat, java: Option<&Server>) -> Result<Figures, Failed> {
+    // What the run before has left to the file system must not slow this one.
+    run::command("sync", &[], &[])?;
+    match entry {
+        Entry::Hulse { binary } => {
+            let mut settings = args.settings.clone();
+            if let Some(Disturbance::Rollover { entries }) = case.disturbance {
+                settings.push(format!("managedLedgerMaxEntriesPerLedger={entries}"));
+                settings.push("managedLedgerMinLedgerRolloverTimeMinutes=0".to_owned());
+            }
+            let mut server = Server::hulse(std::process::Command::new(binary), &settings)?;
+            let (healthy_after, plan) = (server.wait_until_healthy()?, args.plan(case, server.target()));
+            match case.work {
+                Work::Idle => footprint::idle(&plan, healthy_after),
+                Work::Create { topics } => footprint::create(&plan, topics, &mut server),
+                Work::Tools { megabytes } => backlog::hulse_tools(&plan, megabytes, binary),
+                Work::Flow(_) | Work::Drain { .. } => measure(case, &plan),
+            }
+        }
+        Entry::Floor => {
+            let mut server = Server::floor()?;
+            server.wait_until_healthy()?;
+            measure(case, &args.plan(case, server.target()))
+        }
+        Entry::Java(kind) => {
+            let target = java.expect("heats of Java servers get their server").target();
+            measure_and_remove(case, &args.plan(case, Target { kind: *kind, ..target }))
+        }
+        Entry::Running(target) => measure_and_remove(case, &args.plan(case, target.clone())),
+    }
+}
+
+fn measure_and_remove(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
+    let figures = measure(case, plan);
+    if let Err(Failed(why)) = block_on(plan.remove()) {
+        eprintln!("the messages of {case} stay on the disk: {why}");
+    }
+    figures
+}
+
+fn measure(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
+    match case.work {
+        Work::Flow(pace) => flow::run(plan, pace, case.disturbance),
+        Work::Drain { megabytes } => backlog::drain(plan, megabytes),
+        Work::Tools { megabytes } => backlog::kafka_tools(plan, megabytes),
+        Work::Idle | Work::Create { .. } => Err(Failed("only for Hulse".to_owned())),
+    }
+}
+
+fn report(args: &Args, subjects: &[Subject], heats: &[Heat]) -> Result<(), Failed> {
+    for heats in heats.chunk_by(|one, next| one.subject == next.subject) {
+        let (subject, rows) = (&subjects[heats[0].subject], heats.iter().map(|heat| &heat.row).collect::<Vec<_>>());
+        println!("\n## {}\n\n{}", subject.title, figures::table(&rows, subject.versus));
+    }
+    for heats in heats.chunk_by(|one, next| one.case == next.case) {
+        let lines =
+            heats.iter().filter_map(|Heat { row, .. }| Some((&*row.server, row.runs.last()?.timeline.as_ref()?)));
+        let (case, lines) = (&heats[0].row.case, lines.collect::<Vec<_>>());
+        if let Some(folder) = args.plots.as_ref().filter(|_| !lines.is_empty()) {
+            std::fs::create_dir_all(folder).map_err(failed)?;
+            std::fs::write(folder.join(format!("{}.svg", case.replace('+', "_"))), plot::svg(case, &lines))
+                .map_err(failed)?;
+        }
+    }
+    let failure = |heat: &Heat| Some(format!("{} against {}: {}", heat.case, heat.row.server, heat.failure.as_ref()?));
+    let failures: Vec<String> = heats.iter().filter_map(failure).collect();
+    if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_run_what_they_have_the_means_for() {
+        let check = |case: &str, expected: &str| {
+            let kinds =
+                [Kind::Hulse, Kind::Floor, Kind::Pulsar, Kind::Kafka, Kind::Running].into_iter().zip("HFPKR".chars());
+            let able = kinds.filter(|(kind, _)| can_run(*kind, &case.parse().unwrap()));
+            assert_eq!(able.map(|(_, letter)| letter).collect::<String>(), expected, "{case}");
+        };
+        check("full", "HFPKR");
+        check("full+shared-2", "HFPR");
+        check("drain-1", "HPKR");
+        check("tools-1", "HK");
+        check("rate-1+catch-up-1", "HPKR");
+        check("rate-1+unload", "HP");
+        check("rate-1+rollover-1", "H");
+        check("create-1", "H");
+    }
+}

@@ -1,0 +1,91 @@
+//! Which cases are run on which servers. A subject is one table.
+
+use super::case::Case;
+use super::figures::Versus;
+use super::target::Kind::{self, Floor, Hulse, Kafka, KafkaNoSync, Pulsar};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Suite {
+    /// `costs`, `scale` and a reader that catches up
+    Short,
+    /// Fixed rates, full load, one in flight, backlogs
+    Costs,
+    /// From an idle server to 100 000 topics and 1 000 consumers
+    Scale,
+    /// Sizes, partitions and subscriptions as in the OpenMessaging Benchmark
+    Workloads,
+    /// Publishing while something else happens
+    Calm,
+}
+
+pub(crate) struct Subject {
+    pub(crate) title: &'static str,
+    pub(crate) servers: &'static [Kind],
+    pub(crate) versus: Versus,
+    pub(crate) cases: Vec<Case>,
+}
+
+pub(crate) const ALL: &[Kind] = &[Hulse, Floor, Pulsar, Kafka, KafkaNoSync];
+const SYNCING: &[Kind] = &[Hulse, Floor, Pulsar, Kafka];
+
+const SHAPES: &str = "size-1024 size-100 partitions-16 partitions-16+size-100 partitions-100 subscriptions-2 subscriptions-5 \
+    shared-50 shared-50+keys-10000";
+const DISTURBANCES: &str = "unload unload-bundles rollover-500 compaction-1000 trimming-2000 catch-up-1000 scrapes-10000 \
+    new-topics-10000 reconnects-10000";
+
+impl Suite {
+    pub(crate) fn subjects(self) -> Vec<Subject> {
+        let catch_up = |servers| subject("Beside a reader that catches up", servers, "rate-10000+catch-up-4000");
+        let growth = |title, details| Subject {
+            versus: Versus::FirstCase,
+            ..subject(title, &[Hulse], &each("rate-10000", details))
+        };
+        match self {
+            Suite::Short => {
+                [Suite::Costs, Suite::Scale].into_iter().flat_map(Suite::subjects).chain([catch_up(&[Hulse])]).collect()
+            }
+            Suite::Costs => vec![
+                subject("Fixed rates", SYNCING, "rate-10000 rate-1000"),
+                subject("Full load", ALL, "full full+size-100+partitions-16"),
+                subject("One in flight", &[Hulse, Floor], "single+subscriptions-0"),
+                subject("A backlog", &[Hulse, Pulsar, KafkaNoSync], "drain-1000"),
+                subject("With their own tools", &[Hulse, KafkaNoSync], "tools-1000 tools-400+size-100+partitions-16"),
+            ],
+            Suite::Scale => vec![
+                subject("Idle", &[Hulse], "idle"),
+                subject("Many topics", &[Hulse], "create-100000"),
+                growth("Growth with topics", "topics-1 topics-100 topics-10000 topics-100000"),
+                growth("Growth with consumers", "shared-1 shared-100 shared-1000"),
+            ],
+            Suite::Workloads => vec![
+                subject("Workloads at a fixed rate", SYNCING, &(each("rate-10000", SHAPES) + "rate-1000+size-65536")),
+                subject("Workloads at full load", SYNCING, &(each("full", SHAPES) + "full+size-65536")),
+                catch_up(SYNCING),
+            ],
+            Suite::Calm => vec![subject("Calm", &[Hulse], &each("rate-10000", DISTURBANCES))],
+        }
+    }
+}
+
+fn subject(title: &'static str, servers: &'static [Kind], cases: &str) -> Subject {
+    let cases = cases.split_whitespace().map(|case| case.parse().expect("the test below parses them")).collect();
+    Subject { title, servers, versus: Versus::FirstServer, cases }
+}
+
+/// One case for each of the details.
+fn each(work: &str, details: &str) -> String {
+    details.split_whitespace().map(|detail| format!("{work}+{detail} ")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum;
+
+    use super::Suite;
+
+    #[test]
+    fn every_subject_has_cases() {
+        let mut subjects = Suite::value_variants().iter().flat_map(|suite| suite.subjects());
+        assert!(subjects.all(|subject| !subject.cases.is_empty()));
+    }
+}
