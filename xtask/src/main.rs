@@ -2,6 +2,7 @@
 
 mod bench;
 mod documents;
+mod instructions;
 mod ledgers;
 mod licences;
 mod package;
@@ -99,6 +100,8 @@ enum Command {
     /// The server that only receives, syncs and sends; `bench` starts it
     #[command(hide = true)]
     Floor(bench::floor::Args),
+    /// Whether a message takes more instructions than it did; needs valgrind
+    Instructions(instructions::Args),
     /// Latency, throughput, CPU and written bytes of bookies over the BookKeeper protocol, side by side, and their reads
     BenchBookie(bench::bookie::Args),
     /// Our BookKeeper client on a running cluster, whoever serves its bookies
@@ -160,6 +163,7 @@ fn main() -> ExitCode {
         Command::Schedules(args) => schedules::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Floor(args) => bench::floor::run(&args).map_err(run::failed),
+        Command::Instructions(args) => instructions::run(&args),
         Command::BenchBookie(args) => bench::bookie::run(&args),
         Command::Ledgers(command) => ledgers::run(command),
         Command::Outage { bookies } => script("tests/e2e/outage.py", &["--bookies", &bookies.to_string()]),
@@ -193,6 +197,7 @@ fn test() -> Result<(), Failed> {
     lint()?;
     step("tests", || cargo(&["test", "--workspace", "--no-fail-fast"]))?;
     step("release build", || run::release_binary().map(drop))?;
+    step("instructions", || instructions::run(&instructions::Args::default()))?;
     let flaky = end_to_end_with_second_try()?;
     step("kill -9 (short; `cargo xtask crash-test` for the full run)", || {
         script("tests/e2e/crash.py", &["--kills", "8"])

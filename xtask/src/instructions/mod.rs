@@ -1,0 +1,217 @@
+//! The guard against a hot path that grows: instructions of the release binary for one publish, its dispatch and its acknowledgement.
+//!
+//! One shard, one connection and one message in flight leave nothing to batch; the difference of two runs that last
+//! equally long leaves out start, stop and timers; [`profile`] leaves out chance and the C library.
+
+mod profile;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use pulsar_proto::frame::encode_payload_command;
+use pulsar_proto::proto::command_subscribe::SubType;
+use pulsar_proto::proto::{CommandAck, CommandFlow, CommandSend, CommandSubscribe, MessageMetadata};
+use pulsar_proto::{Command, PayloadBlock};
+use serde::{Deserialize, Serialize};
+
+use self::profile::Profile;
+use crate::bench::bare::Bare;
+use crate::bench::server::{Folder, Server};
+use crate::bench::{incompressible, now, patiently, wall_clock_ms};
+use crate::run::{self, Failed, block_on, failed};
+
+#[derive(clap::Parser, Default)]
+pub(crate) struct Args {
+    /// The server's binary. None: built for release
+    #[arg(long, value_name = "PATH")]
+    hulse: Option<String>,
+    /// Take the counts as the expected ones from now on
+    #[arg(long)]
+    write: bool,
+    /// Also list the functions that cost most; builds the binary with its symbols
+    #[arg(long)]
+    functions: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Expected {
+    /// Another one makes other code, of which the counts say nothing.
+    compiler: String,
+    tolerated_percent: u64,
+    instructions: BTreeMap<String, u64>,
+}
+
+#[derive(Clone, Copy)]
+struct Run {
+    subscription: SubType,
+    messages: u64,
+    /// Pauses make it last so long.
+    at_least: Duration,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Fewer,
+    Same,
+    More,
+}
+
+const EXPECTED: &str = "xtask/instructions.json";
+const CASES: [(&str, SubType); 2] = [("exclusive", SubType::Exclusive), ("key_shared", SubType::KeyShared)];
+const SHORT_MESSAGES: u64 = 200;
+const LONG_MESSAGES: u64 = 2200;
+/// A server that gets its messages more slowly rests between them, which is work, too.
+const SLOWEST: Duration = Duration::from_secs(25);
+
+pub(crate) fn run(args: &Args) -> Result<(), Failed> {
+    let mut expected: Expected = serde_json::from_slice(&fs::read(EXPECTED).map_err(failed)?).map_err(failed)?;
+    if let Some(why) = obstacle() {
+        return skip(args, why);
+    }
+    let compiler = String::from_utf8_lossy(&run::output("rustc", &["--version"])?).trim().to_owned();
+    let binary = args
+        .hulse
+        .clone()
+        .map_or_else(if args.functions { run::release_binary_with_symbols } else { run::release_binary }, Ok)?;
+    let mut verdicts = Vec::new();
+    for (name, subscription) in CASES {
+        let Some(functions) = count(&binary, subscription)? else { return skip(args, "the machine is too busy") };
+        let counted = functions.values().sum();
+        let before = expected.instructions.insert(name.to_owned(), counted).unwrap_or(0);
+        println!(
+            "{name}: {counted} instructions a message; expected {before}, and {} % more at most",
+            expected.tolerated_percent
+        );
+        verdicts.push(verdict(counted as f64 / before as f64, expected.tolerated_percent));
+        if args.functions {
+            let mut functions = Vec::from_iter(functions);
+            functions.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+            functions.iter().take(40).for_each(|(function, count)| println!("{count:8} {function}"));
+        }
+    }
+    let advice = "`cargo xtask instructions --write` takes the new counts";
+    if args.write {
+        let text = serde_json::to_string_pretty(&Expected { compiler, ..expected }).map_err(failed)?;
+        fs::write(EXPECTED, text + "\n").map_err(failed)?;
+    } else if compiler != expected.compiler {
+        eprintln!("SKIPPED: the expected counts are those of {}; {advice}", expected.compiler);
+    } else if verdicts.contains(&Verdict::More) {
+        return Err(Failed(format!(
+            "a message costs more than it did: `--functions` shows where; if it is worth it, {advice}"
+        )));
+    } else if verdicts.contains(&Verdict::Fewer) {
+        eprintln!("a message costs less than it did: {advice}");
+    }
+    Ok(())
+}
+
+fn skip(args: &Args, why: &str) -> Result<(), Failed> {
+    eprintln!("SKIPPED: instructions are not counted, because {why}");
+    if args.write { Err(Failed(format!("{EXPECTED} stays as it is"))) } else { Ok(()) }
+}
+
+fn obstacle() -> Option<&'static str> {
+    let has_crc = fs::read_to_string("/proc/cpuinfo").is_ok_and(|text| text.contains(" sse4_2"));
+    if !cfg!(all(target_arch = "x86_64", target_env = "gnu")) || !has_crc {
+        return Some("this is not Linux with glibc on x86-64 with SSE 4.2");
+    }
+    run::output("valgrind", &["--version"]).is_err().then_some("valgrind is not installed")
+}
+
+fn verdict(ratio: f64, tolerated_percent: u64) -> Verdict {
+    match 100.0 * (ratio - 1.0) {
+        drift if drift > tolerated_percent as f64 => Verdict::More,
+        drift if -drift > tolerated_percent as f64 => Verdict::Fewer,
+        _ => Verdict::Same,
+    }
+}
+
+/// For one message, by function. `None`: the run was too slow to say.
+fn count(binary: &str, subscription: SubType) -> Result<Option<BTreeMap<String, u64>>, Failed> {
+    let (long, took) = record(binary, Run { subscription, messages: LONG_MESSAGES, at_least: Duration::ZERO })?;
+    if took > SLOWEST {
+        return Ok(None);
+    }
+    let (short, took) = record(binary, Run { subscription, messages: SHORT_MESSAGES, at_least: took })?;
+    if took > SLOWEST {
+        return Ok(None);
+    }
+    let functions = Profile::parse(&long).per_message(&Profile::parse(&short), LONG_MESSAGES - SHORT_MESSAGES);
+    if functions.is_empty() {
+        Err(Failed("cannot understand what callgrind has written".to_owned()))
+    } else {
+        Ok(Some(functions))
+    }
+}
+
+/// What callgrind writes about the whole life of a server, and how long the messages took.
+fn record(binary: &str, run: Run) -> Result<(String, Duration), Failed> {
+    let folder = Folder::new()?;
+    let counts = folder.path().join("counts");
+    let mut valgrind = std::process::Command::new("valgrind");
+    valgrind.args(["--tool=callgrind", "--quiet", "--vgdb=no"]).args(profile::FORMAT);
+    valgrind.arg(format!("--callgrind-out-file={}", counts.display())).arg(binary);
+    let mut server = Server::hulse(valgrind, &["numIOThreads=1".to_owned()])?;
+    server.wait_until_healthy()?;
+    let took = block_on(patiently("the messages", exchange(&server.address(), run)))?;
+    server.stop()?;
+    Ok((fs::read_to_string(counts).map_err(failed)?, took))
+}
+
+async fn exchange(address: &str, Run { subscription, messages, at_least }: Run) -> Result<Duration, Failed> {
+    let topic = "persistent://public/default/counted".to_owned();
+    let mut connection = Bare::producing(address, topic.clone()).await?;
+    connection.say(CommandSubscribe {
+        topic,
+        subscription: "counted".to_owned(),
+        sub_type: subscription as i32,
+        request_id: 1,
+        ..Default::default()
+    });
+    connection.hear().await?;
+    connection.say(CommandFlow { consumer_id: 0, message_permits: 1_000_000 });
+    let payload = incompressible(1024);
+    let started = now();
+    for sequence_id in 0..messages {
+        // Few pauses, each shorter than the periods of the server's timers.
+        if now() - started < at_least.mul_f64(sequence_id as f64 / messages as f64) {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        }
+        if now() - started > SLOWEST {
+            break;
+        }
+        let metadata = MessageMetadata {
+            producer_name: "counted".to_owned(),
+            sequence_id,
+            publish_time: wall_clock_ms(),
+            partition_key: Some("key".to_owned()),
+            ..Default::default()
+        };
+        let block = PayloadBlock::build(&metadata, &payload).into_bytes();
+        encode_payload_command(CommandSend { sequence_id, ..Default::default() }, block.len(), &mut connection.unsent);
+        connection.unsent.extend_from_slice(&block);
+        match (connection.hear().await?, connection.hear().await?) {
+            // It leaves with the next message, so that the server always finds both in one read.
+            (Command::SendReceipt(_), Command::Message(message))
+            | (Command::Message(message), Command::SendReceipt(_)) => {
+                connection.say(CommandAck { message_id: vec![message.message_id], ..Default::default() });
+            }
+            other => return Err(Failed(format!("expected a receipt and a message, got {other:?}"))),
+        }
+    }
+    Ok(now() - started)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::{Fewer, More, Same};
+
+    #[test]
+    fn drift_is_tolerated_and_a_missing_count_is_not() {
+        assert_eq!(
+            [0.89, 0.91, 1.09, 1.11, f64::INFINITY].map(|ratio| super::verdict(ratio, 10)),
+            [Fewer, Same, Same, More, More]
+        );
+    }
+}
