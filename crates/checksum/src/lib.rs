@@ -4,8 +4,8 @@
 //! Tests: below, against a pass over everything and against the customary method.
 //!
 //! `crc(a ++ b) = crc(a) * x^(8 * len(b)) + crc(b)` in the field of the polynomial. The factor depends on the length of `b`
-//! alone, so one [`Shift`] serves all checksums that end in the same payload. It costs about as many steps as `len(b)` has
-//! one bits (32 each): 0.05 µs for 1 KB, where `crc32c::crc32c_combine` takes 7 µs, more than the pass it saves.
+//! alone, so one [`Shift`] serves all checksums that end in the same payload. It costs one multiplication for each byte of
+//! the number `len(b)`, where `crc32c::crc32c_combine` takes 7 µs for 1 KB, more than the pass it saves.
 
 /// The reflected polynomial of CRC32C (Castagnoli).
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -13,8 +13,11 @@ const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// `x^0` in reflected form.
 const ONE: u32 = 1 << 31;
 
-/// `x^(8 * 2^k)` for each bit `k` of a length in bytes.
-const POWERS: [u32; 64] = powers();
+/// `x^(8 * n * 256^k)` at `[k][n]`: for each byte of a length.
+static POWERS: [[u32; 256]; 8] = powers();
+
+/// At `[k][n]`: `x^32` times the polynomial whose byte `k` is `n`.
+static OVERFLOWS: [[u32; 256]; 4] = overflows();
 
 /// Moves a checksum past `len` further bytes.
 #[derive(Clone, Copy, Debug)]
@@ -24,13 +27,8 @@ pub struct Shift {
 
 impl Shift {
     pub fn past(len: usize) -> Shift {
-        let mut factor = ONE;
-        let mut rest = len as u64;
-        while rest != 0 {
-            factor = multiply(factor, POWERS[rest.trailing_zeros() as usize]);
-            rest &= rest - 1;
-        }
-        Shift { factor }
+        let bytes = len.to_le_bytes().into_iter().zip(&POWERS).filter(|(byte, _)| *byte != 0);
+        Shift { factor: bytes.map(|(byte, powers)| powers[usize::from(byte)]).reduce(multiply).unwrap_or(ONE) }
     }
 
     /// The CRC32C of `a ++ b`, where `b` is as long as this shift says.
@@ -45,11 +43,28 @@ pub fn join(crc_of_a: u32, crc_of_b: u32, len_of_b: usize) -> u32 {
 }
 
 /// The product of two polynomials modulo [`POLYNOMIAL`], all reflected: bit 31 is `x^0`.
-const fn multiply(a: u32, mut b: u32) -> u32 {
+fn multiply(a: u32, b: u32) -> u32 {
+    // Integers of which only every fourth bit is used multiply like polynomials: up to eight ones meet, whose carries fit in between.
+    let part = |number: u64, which: usize| number & (0x1111_1111_1111_1111 << (which % 4));
+    let mut product = 0;
+    for wanted in 0..4 {
+        let sum = (0..4).fold(0, |sum, which| sum ^ (part(a.into(), which) * part(b.into(), wanted + 4 - which)));
+        product |= part(sum, wanted);
+    }
+    // Bit 62 is `x^0`.
+    let (low_powers, high_powers) = ((product >> 31) as u32, (product << 1) as u32);
+    high_powers
+        .to_le_bytes()
+        .into_iter()
+        .zip(&OVERFLOWS)
+        .fold(low_powers, |sum, (byte, of)| sum ^ of[usize::from(byte)])
+}
+
+/// The same, for the tables.
+const fn multiply_by_bits(a: u32, mut b: u32) -> u32 {
     let mut product = 0;
     let mut bit = 0;
     while bit < 32 {
-        // A mask instead of a branch: the bits of a checksum are as unpredictable as they come.
         product ^= b & ((a << bit) as i32 >> 31) as u32;
         b = (b >> 1) ^ (POLYNOMIAL & (b & 1).wrapping_neg());
         bit += 1;
@@ -57,20 +72,40 @@ const fn multiply(a: u32, mut b: u32) -> u32 {
     product
 }
 
-const fn powers() -> [u32; 64] {
-    let mut powers = [0; 64];
-    powers[0] = ONE >> 8; // x^8: one byte
-    let mut k = 1;
-    while k < 64 {
-        powers[k] = multiply(powers[k - 1], powers[k - 1]);
-        k += 1;
+const fn powers() -> [[u32; 256]; 8] {
+    let mut powers = [[ONE; 256]; 8];
+    let mut step = ONE >> 8; // x^8: one byte
+    let mut at = 1;
+    while at < 8 * 256 {
+        match (at / 256, at % 256) {
+            (k, 0) => step = multiply_by_bits(powers[k - 1][255], step),
+            (k, n) => powers[k][n] = multiply_by_bits(powers[k][n - 1], step),
+        }
+        at += 1;
     }
     powers
+}
+
+const fn overflows() -> [[u32; 256]; 4] {
+    let mut overflows = [[0; 256]; 4];
+    let mut at = 0;
+    while at < 4 * 256 {
+        let (k, n) = (at / 256, at % 256);
+        // The polynomial without its highest term is `x^32`.
+        overflows[k][n] = multiply_by_bits((n as u32) << (8 * k), POLYNOMIAL);
+        at += 1;
+    }
+    overflows
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+
+    #[test]
+    fn the_most_ones_carry_nothing_over() {
+        assert_eq!(super::multiply(u32::MAX, u32::MAX), super::multiply_by_bits(u32::MAX, u32::MAX));
+    }
 
     proptest! {
         #[test]
