@@ -95,6 +95,8 @@ impl Broker {
     }
 
     async fn take_over_settings(&self) -> Result<(), BrokerError> {
+        // Else what was read earlier could replace what was read later, and a change return before it is in force.
+        let _turn = self.inner().taking_over.lock().await;
         let stored = self.changed_settings().await?;
         let Some(changing) = self.inner().changing.get() else { return Ok(()) };
         let (config, changes) =
