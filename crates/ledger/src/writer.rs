@@ -317,6 +317,10 @@ impl LedgerWriter {
             length: self.sent_length,
         };
         let bytes = EntryBuf::new(&header, &self.digester, add.prefix, add.payload, add.payload_crc);
+        if self.pending.is_empty() {
+            // Of many ledgers most never have more under way.
+            self.pending.reserve_exact(1);
+        }
         self.pending.push_back(PendingAdd {
             entry,
             acked_by: 0,

@@ -84,6 +84,7 @@ impl Appender {
         owner: u64,
         out: &mut Effects,
     ) -> EntryId {
+        self.scratch.reserve_exact(1);
         let add = NewAdd { prefix, payload, payload_crc, owner };
         let entry = self.writer.add(add, &mut self.scratch).expect("a failed writer is given up at once");
         for effect in self.scratch.drain(..) {

@@ -139,6 +139,9 @@ impl EntryCache {
         let stamp = budget.written.enter((data.len() + ENTRY_OVERHEAD) as u64);
         self.tail_bytes += data.len();
         let content = Content { data, facts: None, key_hash: None };
+        if self.tail.is_empty() {
+            self.tail.reserve_exact(1);
+        }
         self.tail.push_back(Cached { position, stamp, content });
         self.expire(budget);
     }

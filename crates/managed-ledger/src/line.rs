@@ -1,6 +1,6 @@
 //! The ledgers of a managed ledger, laid end to end: which positions exist, which comes next, how many lie between.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
 use bookkeeper_proto::{EntryId, LedgerId};
 
@@ -11,7 +11,8 @@ use crate::position::Position;
 /// The ledgers in order. The last one is open unless the managed ledger is terminated; only confirmed entries count.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Line {
-    parts: BTreeMap<LedgerId, Part>,
+    /// Sorted. Most lines are short, and a tree would take room for eleven.
+    parts: VecDeque<(LedgerId, Part)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -25,46 +26,66 @@ pub(crate) struct Part {
 
 impl Line {
     pub(crate) fn insert(&mut self, ledger: LedgerId, part: Part) {
-        self.parts.insert(ledger, part);
+        match self.find(ledger) {
+            Ok(index) => self.parts[index].1 = part,
+            Err(index) => self.parts.insert(index, (ledger, part)),
+        }
     }
 
     pub(crate) fn remove(&mut self, ledger: LedgerId) {
-        self.parts.remove(&ledger);
+        if let Ok(index) = self.find(ledger) {
+            self.parts.remove(index);
+        }
     }
 
     pub(crate) fn get(&self, ledger: LedgerId) -> Option<&Part> {
-        self.parts.get(&ledger)
+        self.find(ledger).ok().map(|index| &self.parts[index].1)
     }
 
     pub(crate) fn get_mut(&mut self, ledger: LedgerId) -> Option<&mut Part> {
-        self.parts.get_mut(&ledger)
+        self.find(ledger).ok().map(|index| &mut self.parts[index].1)
     }
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (LedgerId, &Part)> {
-        self.parts.iter().map(|(&ledger, part)| (ledger, part))
+        self.parts.iter().map(|(ledger, part)| (*ledger, part))
+    }
+
+    /// Where it is, or would be.
+    fn find(&self, ledger: LedgerId) -> Result<usize, usize> {
+        self.parts.binary_search_by_key(&ledger, |(ledger, _)| *ledger)
+    }
+
+    fn starting_with(&self, first: LedgerId) -> impl Iterator<Item = (LedgerId, &Part)> {
+        let (Ok(index) | Err(index)) = self.find(first);
+        self.parts.range(index..).map(|(ledger, part)| (*ledger, part))
+    }
+
+    fn before(&self, end: LedgerId) -> impl DoubleEndedIterator<Item = (LedgerId, &Part)> {
+        let (Ok(index) | Err(index)) = self.find(end);
+        self.parts.range(..index).map(|(ledger, part)| (*ledger, part))
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.parts.values().map(|part| part.bytes).sum()
+        self.iter().map(|(_, part)| part.bytes).sum()
     }
 
     pub(crate) fn entries(&self) -> u64 {
-        self.parts.values().map(|part| part.entries).sum()
+        self.iter().map(|(_, part)| part.entries).sum()
     }
 
     /// The last entry, or "before the first entry" of the last ledger if nothing was ever kept.
     pub(crate) fn last(&self) -> Position {
-        let with_entries = self.parts.iter().rev().find(|(_, part)| part.entries > 0);
-        match with_entries.or(self.parts.iter().next_back()) {
-            Some((&ledger, part)) => Position { ledger, entry: EntryId(part.entries as i64 - 1) },
+        let with_entries = self.iter().rev().find(|(_, part)| part.entries > 0);
+        match with_entries.or(self.iter().next_back()) {
+            Some((ledger, part)) => Position { ledger, entry: EntryId(part.entries as i64 - 1) },
             None => Position::EARLIEST,
         }
     }
 
     /// Before the first entry.
     pub(crate) fn start(&self) -> Position {
-        match self.parts.keys().next() {
-            Some(&ledger) => Position { ledger, entry: EntryId::NONE },
+        match self.iter().next() {
+            Some((ledger, _)) => Position { ledger, entry: EntryId::NONE },
             None => Position::EARLIEST,
         }
     }
@@ -78,7 +99,7 @@ impl Line {
     /// `position` itself if there is an entry, else the first one after it; past the end as [`Line::following`].
     pub(crate) fn at_or_after(&self, position: Position) -> Position {
         let position = Position { entry: EntryId(position.entry.0.max(0)), ..position };
-        for (&ledger, part) in self.parts.range(position.ledger..) {
+        for (ledger, part) in self.starting_with(position.ledger) {
             if ledger > position.ledger {
                 if part.entries > 0 {
                     return Position { ledger, entry: EntryId(0) };
@@ -87,8 +108,8 @@ impl Line {
                 return position;
             }
         }
-        match self.parts.iter().next_back() {
-            Some((&ledger, part)) if ledger >= position.ledger => {
+        match self.iter().next_back() {
+            Some((ledger, part)) if ledger >= position.ledger => {
                 let entry = if ledger == position.ledger { position.entry.0.max(part.entries as i64) } else { 0 };
                 Position { ledger, entry: EntryId(entry.max(part.entries as i64)) }
             }
@@ -98,7 +119,7 @@ impl Line {
 
     /// The last position before `position`: an entry, or "before the first entry".
     pub(crate) fn preceding(&self, position: Position) -> Position {
-        if let Some(part) = self.parts.get(&position.ledger)
+        if let Some(part) = self.get(position.ledger)
             && position.entry.0 > 0
         {
             return Position {
@@ -106,17 +127,17 @@ impl Line {
                 entry: EntryId((position.entry.0 - 1).min(part.entries as i64 - 1)),
             };
         }
-        let before = self.parts.range(..position.ledger).rev().find(|(_, part)| part.entries > 0);
+        let before = self.before(position.ledger).rev().find(|(_, part)| part.entries > 0);
         match before {
-            Some((&ledger, part)) => Position { ledger, entry: EntryId(part.entries as i64 - 1) },
-            None if self.parts.contains_key(&position.ledger) => Position { entry: EntryId::NONE, ..position },
+            Some((ledger, part)) => Position { ledger, entry: EntryId(part.entries as i64 - 1) },
+            None if self.get(position.ledger).is_some() => Position { entry: EntryId::NONE, ..position },
             None => self.start(),
         }
     }
 
     /// Whether there is a confirmed entry at `position`.
     pub(crate) fn contains(&self, position: Position) -> bool {
-        self.parts.get(&position.ledger).is_some_and(|part| (0..part.entries as i64).contains(&position.entry.0))
+        self.get(position.ledger).is_some_and(|part| (0..part.entries as i64).contains(&position.entry.0))
     }
 
     /// Entries after `after`, up to and including `through`.
@@ -129,9 +150,9 @@ impl Line {
             std::cmp::Ordering::Equal => part.entries.min((end.entry.0.saturating_add(1)).max(0) as u64),
             std::cmp::Ordering::Greater => 0,
         };
-        self.parts
-            .range(after.ledger..=through.ledger)
-            .map(|(&ledger, part)| {
+        self.starting_with(after.ledger)
+            .take_while(|(ledger, _)| *ledger <= through.ledger)
+            .map(|(ledger, part)| {
                 upto(through, ledger, part) - upto(after, ledger, part).min(upto(through, ledger, part))
             })
             .sum()
@@ -140,7 +161,7 @@ impl Line {
     /// The `n`th entry of all, counted from 1.
     pub(crate) fn nth(&self, n: u64) -> Option<Position> {
         let mut left = n.checked_sub(1)?;
-        for (&ledger, part) in &self.parts {
+        for (ledger, part) in self.iter() {
             if left < part.entries {
                 return Some(Position { ledger, entry: EntryId(left as i64) });
             }
@@ -152,7 +173,7 @@ impl Line {
     /// The entries after `after`.
     pub(crate) fn span(&self, after: Position) -> Span {
         let mut span = Span::default();
-        for (&ledger, part) in self.parts.range(after.ledger..) {
+        for (ledger, part) in self.starting_with(after.ledger) {
             let first = if ledger == after.ledger { after.entry.0.saturating_add(1).max(0) } else { 0 };
             span.push(ledger, first, part.entries as i64);
         }
@@ -161,7 +182,7 @@ impl Line {
 
     /// As it is stored.
     pub(crate) fn to_infos(&self) -> Vec<LedgerInfo> {
-        self.parts.iter().map(|(&ledger, part)| part.to_info(ledger)).collect()
+        self.iter().map(|(ledger, part)| part.to_info(ledger)).collect()
     }
 }
 
