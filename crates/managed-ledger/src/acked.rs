@@ -15,12 +15,18 @@ pub(crate) struct EntrySet {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Chunk {
-    Full,
+    /// So many of them, from this one on. Never next to another of its kind.
+    Full(i64),
     /// Never all ones.
-    Bits {
-        words: Box<[u64; WORDS]>,
-        ones: u32,
-    },
+    Bits { words: Box<[u64; WORDS]>, ones: u32 },
+}
+
+/// The entries `64 * index` and following: `count` times these bits. More than once only if all are set.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Words {
+    pub index: usize,
+    pub count: usize,
+    pub bits: u64,
 }
 
 impl EntrySet {
@@ -33,12 +39,37 @@ impl EntrySet {
     }
 
     pub(crate) fn contains(&self, entry: i64) -> bool {
+        self.word(entry) >> (entry % 64) & 1 == 1
+    }
+
+    /// The 64 entries among which this one is, from a multiple of 64 on, as bits.
+    pub(crate) fn word(&self, entry: i64) -> u64 {
         let (chunk, bit) = split(entry);
-        match self.chunks.get(&chunk) {
-            None => false,
-            Some(Chunk::Full) => true,
-            Some(Chunk::Bits { words, .. }) => words[bit / 64] >> (bit % 64) & 1 == 1,
+        match self.find(chunk) {
+            None => 0,
+            Some((_, Chunk::Full(_))) => u64::MAX,
+            Some((_, Chunk::Bits { words, .. })) => words[bit / 64],
         }
+    }
+
+    /// What holds the chunk of this number, and the number with which that begins.
+    fn find(&self, number: i64) -> Option<(i64, &Chunk)> {
+        let (&first, chunk) = self.chunks.range(..=number).next_back()?;
+        (number < first + chunk.count()).then_some((first, chunk))
+    }
+
+    /// A chunk has become full: it joins its neighbours that are.
+    fn fill(&mut self, number: i64) {
+        let (mut first, mut end) = (number, number + 1);
+        self.chunks.remove(&number);
+        if let Some(&Chunk::Full(count)) = self.chunks.get(&end) {
+            self.chunks.remove(&end);
+            end += count;
+        }
+        if let Some((before, Chunk::Full(_))) = self.find(number - 1) {
+            first = before;
+        }
+        self.chunks.insert(first, Chunk::Full(end - first));
     }
 
     /// Adds `first..=last`; returns how many of them are new.
@@ -49,6 +80,7 @@ impl EntrySet {
             let (chunk, low) = split(at);
             let chunk_end = chunk * CHUNK + CHUNK - 1;
             let high = split(last.min(chunk_end)).1;
+            let chunk = self.find(chunk).map_or(chunk, |(first, _)| first);
             let slot = self.chunks.entry(chunk).or_insert_with(|| Chunk::Bits { words: Box::new([0; WORDS]), ones: 0 });
             if let Chunk::Bits { words, ones } = slot {
                 for (index, word) in words.iter_mut().enumerate().take(high / 64 + 1).skip(low / 64) {
@@ -60,7 +92,7 @@ impl EntrySet {
                     *word |= mask;
                 }
                 if i64::from(*ones) == CHUNK {
-                    *slot = Chunk::Full;
+                    self.fill(chunk);
                 }
             }
             at = chunk_end + 1;
@@ -72,23 +104,26 @@ impl EntrySet {
     /// Removes everything up to and including `last`; returns how many were there.
     pub(crate) fn remove_through(&mut self, last: i64) -> u64 {
         let (chunk, bit) = split(last);
-        let kept = self.chunks.split_off(&chunk);
-        let mut removed: u64 = self.chunks.values().map(Chunk::ones).sum();
-        self.chunks = kept;
-        if let Some(slot) = self.chunks.get_mut(&chunk) {
-            let before = slot.ones();
-            let mut words = match slot {
-                Chunk::Full => Box::new([u64::MAX; WORDS]),
-                Chunk::Bits { words, .. } => words.clone(),
-            };
+        let mut removed = 0;
+        if let Some((first, &Chunk::Full(count))) = self.find(chunk) {
+            // What lies before the chunk goes, what lies behind stays, and itself it becomes bits.
+            self.chunks.remove(&first);
+            removed += ((chunk - first) * CHUNK) as u64;
+            self.chunks.insert(chunk, Chunk::Bits { words: Box::new([u64::MAX; WORDS]), ones: CHUNK as u32 });
+            if first + count > chunk + 1 {
+                self.chunks.insert(chunk + 1, Chunk::Full(first + count - chunk - 1));
+            }
+        }
+        while let Some(before) = self.chunks.first_entry().filter(|first| *first.key() < chunk) {
+            removed += before.remove().ones();
+        }
+        if let Some(Chunk::Bits { words, ones }) = self.chunks.get_mut(&chunk) {
             words[..bit / 64].fill(0);
             words[bit / 64] &= u64::MAX.checked_shl(bit as u32 % 64 + 1).unwrap_or(0);
-            let ones: u32 = words.iter().map(|word| word.count_ones()).sum();
-            removed += before - u64::from(ones);
-            if ones == 0 {
+            let left: u32 = words.iter().map(|word| word.count_ones()).sum();
+            removed += u64::from(std::mem::replace(ones, left) - left);
+            if left == 0 {
                 self.chunks.remove(&chunk);
-            } else {
-                *slot = Chunk::Bits { words, ones };
             }
         }
         self.len -= removed;
@@ -109,13 +144,13 @@ impl EntrySet {
         let mut at = from;
         loop {
             let (chunk, bit) = split(at);
-            match self.chunks.get(&chunk) {
+            match self.find(chunk) {
                 None if !wanted => return Some(at),
                 // Jump over the hole.
                 None => at = self.chunks.range(chunk..).next()?.0 * CHUNK,
-                Some(Chunk::Full) if wanted => return Some(at),
-                Some(Chunk::Full) => at = (chunk + 1) * CHUNK,
-                Some(Chunk::Bits { words, .. }) => {
+                Some((_, Chunk::Full(_))) if wanted => return Some(at),
+                Some((first, Chunk::Full(count))) => at = (first + count) * CHUNK,
+                Some((_, Chunk::Bits { words, .. })) => {
                     for index in bit / 64..WORDS {
                         let word = if wanted { words[index] } else { !words[index] };
                         let low = bit.saturating_sub(index * 64).min(63);
@@ -130,18 +165,16 @@ impl EntrySet {
         }
     }
 
-    /// The entries `64 * index` and following as bits, where there are any.
-    pub(crate) fn words(&self) -> impl Iterator<Item = (usize, u64)> {
+    /// The entries as bits, where there are any.
+    pub(crate) fn words(&self) -> impl Iterator<Item = Words> {
         let words = self.chunks.iter().flat_map(|(&number, chunk)| {
-            (0..WORDS).map(move |index| {
-                let word = match chunk {
-                    Chunk::Full => u64::MAX,
-                    Chunk::Bits { words, .. } => words[index],
-                };
-                (number as usize * WORDS + index, word)
-            })
+            let (words, count): (&[u64], usize) = match chunk {
+                Chunk::Full(count) => (&[u64::MAX], *count as usize * WORDS),
+                Chunk::Bits { words, .. } => (&words[..], 1),
+            };
+            words.iter().zip(number as usize * WORDS..).map(move |(&bits, index)| Words { index, count, bits })
         });
-        words.filter(|(_, word)| *word != 0)
+        words.filter(|words| words.bits != 0)
     }
 
     /// The maximal ranges, first and last inclusive, in order.
@@ -156,9 +189,16 @@ impl EntrySet {
 }
 
 impl Chunk {
+    fn count(&self) -> i64 {
+        match self {
+            Chunk::Full(count) => *count,
+            Chunk::Bits { .. } => 1,
+        }
+    }
+
     fn ones(&self) -> u64 {
         match self {
-            Chunk::Full => CHUNK as u64,
+            Chunk::Full(count) => (count * CHUNK) as u64,
             Chunk::Bits { ones, .. } => u64::from(*ones),
         }
     }
@@ -224,6 +264,6 @@ mod tests {
         assert_eq!((set.len(), set.chunks.len()), (500_000, 977));
         (1..1_000_000).step_by(2).for_each(|entry| assert_eq!(set.insert(entry, entry), 1));
         assert_eq!(set.next_absent(0), 1_000_000);
-        assert!(set.chunks.values().filter(|chunk| matches!(chunk, Chunk::Bits { .. })).count() <= 1);
+        assert_eq!((set.chunks.len(), set.words().count()), (2, 10), "a run takes the same, however long");
     }
 }

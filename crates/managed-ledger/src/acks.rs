@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bookkeeper_proto::{EntryId, LedgerId};
 
-use crate::acked::EntrySet;
+use crate::acked::{EntrySet, Words};
 use crate::find::Span;
 use crate::formats::{BatchedEntryDeletionIndexInfo, LongListMap, MessageRange, NestedPositionInfo};
 use crate::line::Line;
@@ -190,15 +190,12 @@ impl Acks {
         }
         self.mark_delete = position;
         changes.mark_delete = true;
-        if !self.partial.is_empty() {
-            self.partial = self.partial.split_off(&position.next_entry());
+        while let Some(passed) = self.partial.first_entry().filter(|first| *first.key() <= position) {
+            passed.remove();
         }
-        if self.acked.is_empty() {
-            return;
+        while let Some(passed) = self.acked.first_entry().filter(|first| *first.key() < position.ledger) {
+            self.acked_entries -= passed.remove().len();
         }
-        let after = self.acked.split_off(&position.ledger);
-        self.acked_entries -= self.acked.values().map(EntrySet::len).sum::<u64>();
-        self.acked = after;
         if position.entry.0 >= 0
             && let Some(set) = self.acked.get_mut(&position.ledger)
         {
@@ -259,12 +256,12 @@ impl Acks {
         self.acked.iter().flat_map(|(&ledger, set)| set.ranges().map(move |(first, last)| (ledger, first, last)))
     }
 
-    /// The same as bits: entries `64 * index` and following of the ledger.
-    pub(crate) fn words(&self) -> impl Iterator<Item = (LedgerId, usize, u64)> {
-        self.acked.iter().flat_map(|(&ledger, set)| set.words().map(move |(index, word)| (ledger, index, word)))
+    /// The same as bits.
+    pub(crate) fn words(&self) -> impl Iterator<Item = (LedgerId, Words)> {
+        self.acked.iter().flat_map(|(&ledger, set)| set.words().map(move |words| (ledger, words)))
     }
 
-    pub(crate) fn partial(&self) -> impl Iterator<Item = (Position, &[i64])> {
+    pub(crate) fn partial(&self) -> impl ExactSizeIterator<Item = (Position, &[i64])> {
         self.partial.iter().map(|(&position, bits)| (position, bits.as_slice()))
     }
 }

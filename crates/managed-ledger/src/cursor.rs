@@ -259,10 +259,11 @@ impl Cursor {
         let lazily_due = !self.changes.is_empty()
             && now.monotonic_ms.saturating_sub(store.last_write_ms) >= config.lazy_cursor_interval.as_millis() as u64;
         // A state that is in the node alone has to fit into it again; else a ledger takes it first.
-        let may_renew = store.in_info.is_some() || fits_into_node(&self.acks, config);
-        let wanted = !self.waiting.is_empty() || lazily_due || !store.renewals.is_empty() && !may_renew;
+        let renews = !store.renewals.is_empty();
+        let may_renew = renews && (store.in_info.is_some() || fits_into_node(&self.acks, config));
+        let wanted = !self.waiting.is_empty() || lazily_due || renews && !may_renew;
         store.next = match std::mem::replace(&mut store.next, Next::NotNeeded) {
-            Next::NotNeeded if !store.renewals.is_empty() && may_renew => {
+            Next::NotNeeded if may_renew => {
                 let info = match store.in_info {
                     Some(ledger) => {
                         let info = store.info_of(self.acks.mark_delete(), now);
@@ -584,7 +585,7 @@ impl Cursor {
 
 /// Whether the node may hold all of it: few ranges and partly acknowledged batches.
 fn fits_into_node(acks: &Acks, config: &ManagedLedgerConfig) -> bool {
-    let holes = acks.count_ranges(config.max_ranges_in_metadata + 1) + acks.partial().count();
+    let holes = acks.count_ranges(config.max_ranges_in_metadata + 1) + acks.partial().len();
     holes <= config.max_ranges_in_metadata
 }
 

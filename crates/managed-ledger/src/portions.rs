@@ -2,17 +2,19 @@
 //! reads.
 
 use bookkeeper_proto::LedgerId;
-use prost::Message;
+use prost::encoding::encoded_len_varint;
 
+use crate::acked::Words;
 use crate::acks::{Acks, range_info};
 use crate::formats::{LongListMap, PositionInfo};
 
 /// Neighbours of one another.
 #[derive(Debug, Default)]
 pub(crate) struct Portion {
-    /// By ledger; bit e is entry e.
-    sets: Vec<LongListMap>,
+    words: Vec<(LedgerId, Words)>,
     runs: usize,
+    /// What they take as sets, in which bit e is entry e.
+    set_bytes: usize,
 }
 
 /// What a run takes in the form of ranges, more or less: two positions.
@@ -25,69 +27,72 @@ impl Acks {
         std::iter::from_fn(move || {
             words.peek()?;
             let mut portion = Portion::default();
-            while words.next_if(|&(ledger, index, word)| portion.push(ledger, index, word, max_runs)).is_some() {}
+            while words.next_if(|&(ledger, words)| portion.push(ledger, words, max_runs)).is_some() {}
             Some((portion, words.peek().is_none()))
         })
     }
 }
 
 impl Portion {
-    /// Adds the entries `64 * index` and following; `false`: there is no more room.
-    fn push(&mut self, ledger: LedgerId, index: usize, word: u64, max_runs: usize) -> bool {
-        let neighbour = self.sets.last().filter(|set| set.key == ledger.0 && set.values.len() == index);
-        let goes_on = neighbour.and_then(|set| set.values.last()).is_some_and(|&before| before < 0);
-        let begun = (word & !(word << 1 | u64::from(goes_on))).count_ones() as usize;
+    /// `false`: there is no more room.
+    fn push(&mut self, ledger: LedgerId, words: Words, max_runs: usize) -> bool {
+        let before = self.words.last().filter(|(other, _)| *other == ledger).map(|(_, before)| before);
+        let zeros = words.index - before.map_or(0, |before| before.index + before.count);
+        let goes_on = before.filter(|_| zeros == 0).map_or(0, |before| before.bits >> 63);
+        let begun = (words.bits & !(words.bits << 1 | goes_on)).count_ones() as usize;
         if self.runs > 0 && self.runs + begun > max_runs {
             return false;
         }
         self.runs += begun;
-        if self.sets.last().is_none_or(|set| set.key != ledger.0) {
-            self.sets.push(LongListMap { key: ledger.0, values: Vec::new() });
-        }
-        if let Some(set) = self.sets.last_mut() {
-            set.values.resize(index, 0);
-            set.values.push(word as i64);
-        }
+        let field_bytes = |value: u64| 1 + encoded_len_varint(value);
+        let key_bytes = if before.is_none() { field_bytes(ledger.0 as u64) } else { 0 };
+        self.set_bytes += key_bytes + zeros * field_bytes(0) + words.count * field_bytes(words.bits);
+        self.words.push((ledger, words));
         true
     }
 
     /// In one form only: the original does not look at sets where there are ranges.
     pub(crate) fn write_into(self, info: &mut PositionInfo) {
-        if self.runs * RUN_BYTES < self.sets.iter().map(Message::encoded_len).sum() {
-            let runs = self.sets.iter().flat_map(|set| {
-                runs(&set.values).into_iter().map(|(first, last)| range_info((LedgerId(set.key), first, last)))
-            });
-            info.individual_deleted_messages = runs.collect();
-        } else {
-            info.individual_deleted_message_ranges = self.sets;
+        for of_ledger in self.words.chunk_by(|a, b| a.0 == b.0) {
+            let (ledger, words) = (of_ledger[0].0, of_ledger.iter().map(|(_, words)| *words));
+            if self.runs * RUN_BYTES < self.set_bytes {
+                let ranges = runs(words).into_iter().map(|(first, last)| range_info((ledger, first, last)));
+                info.individual_deleted_messages.extend(ranges);
+            } else {
+                let mut values = Vec::new();
+                for Words { index, count, bits } in words {
+                    values.resize(index, 0);
+                    values.resize(index + count, bits as i64);
+                }
+                info.individual_deleted_message_ranges.push(LongListMap { key: ledger.0, values });
+            }
         }
     }
 }
 
 /// The first and the last of neighbouring ones.
-fn runs(words: &[i64]) -> Vec<(i64, i64)> {
-    let (mut runs, mut first, mut before) = (Vec::new(), None, 0);
-    for (index, &word) in words.iter().enumerate() {
-        let word = word as u64;
-        // Where a bit differs from the one before it.
-        let mut edges = word ^ (word << 1 | before);
-        before = word >> 63;
-        while edges != 0 {
-            let at = index as i64 * 64 + i64::from(edges.trailing_zeros());
-            edges &= edges - 1;
-            match first.take() {
-                None => first = Some(at),
-                Some(first) => runs.push((first, at - 1)),
+fn runs(words: impl Iterator<Item = Words>) -> Vec<(i64, i64)> {
+    let mut runs: Vec<(i64, i64)> = Vec::new();
+    for Words { index, count, mut bits } in words {
+        while bits != 0 {
+            let low = bits.trailing_zeros();
+            let end = low + (bits >> low).trailing_ones();
+            bits &= u64::MAX.checked_shl(end).unwrap_or(0);
+            let first = index as i64 * 64 + i64::from(low);
+            let last = (index + count - 1) as i64 * 64 + i64::from(end) - 1;
+            match runs.last_mut() {
+                Some((_, before)) if *before + 1 == first => *before = last,
+                Some(_) | None => runs.push((first, last)),
             }
         }
     }
-    runs.extend(first.map(|first| (first, words.len() as i64 * 64 - 1)));
     runs
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use prost::Message;
 
     use super::*;
     use crate::acks::{Changes, Stored};
@@ -98,6 +103,10 @@ mod tests {
         let mut line = Line::default();
         (1..=3).for_each(|ledger| line.insert(LedgerId(ledger), Part { entries: 1000, ..Part::default() }));
         line
+    }
+
+    fn words_of(set: &LongListMap) -> impl Iterator<Item = Words> {
+        set.values.iter().enumerate().map(|(index, &bits)| Words { index, count: 1, bits: bits as u64 })
     }
 
     fn written(acks: &Acks, max_runs: usize) -> Vec<PositionInfo> {
@@ -128,12 +137,26 @@ mod tests {
                 let before = again.acked_entries();
                 again.restore_all(&Stored { ranges, bitmaps, partial: &[] }, &line);
                 prop_assert!(again.acked_entries() > before);
-                runs.push(ranges.len() + bitmaps.iter().map(|set| super::runs(&set.values).len()).sum::<usize>());
+                runs.push(ranges.len() + bitmaps.iter().map(|set| super::runs(words_of(set)).len()).sum::<usize>());
             }
             prop_assert_eq!(&again, &acks);
             // None is larger than one word makes it, and no two could have been one.
             prop_assert!(runs.iter().all(|&runs| runs <= max_runs.max(32)), "{:?}", runs);
             prop_assert!(runs.windows(2).all(|two| two[0] + two[1] > max_runs), "{:?}", runs);
+        }
+    }
+
+    #[test]
+    fn long_runs_are_whole_in_both_forms() {
+        for (last, singles, as_ranges) in [(1_000_000, 3, true), (5000, 500, false)] {
+            let [mut acks, mut again] = [(); 2].map(|()| Acks::new(Position::new(1, 0)));
+            acks.restore(LedgerId(1), 5, last);
+            (1..=singles).for_each(|n| acks.restore(LedgerId(1), last + 2 * n, last + 2 * n));
+            let info = written(&acks, 10_000).remove(0);
+            let (ranges, bitmaps) = (&info.individual_deleted_messages, &info.individual_deleted_message_ranges);
+            assert_eq!(bitmaps.is_empty(), as_ranges);
+            again.restore_all(&Stored { ranges, bitmaps, partial: &[] }, &line());
+            assert_eq!(again, acks);
         }
     }
 
