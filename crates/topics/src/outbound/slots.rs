@@ -7,7 +7,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::outbound::{Admission, OutboundBudget, Outbox, Outgoing};
 
 /// An outbox in use by this shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct OutSlot(usize);
 
 struct Slot {

@@ -23,6 +23,7 @@ pub(crate) struct KeyShares<'a> {
     keyed: &'a Keyed,
     /// Inclusive ranges of hashes by the consumer's key in the shard.
     pub ranges: BTreeMap<u64, Vec<(u32, u32)>>,
+    draining: BTreeMap<u64, Vec<DrainingHash>>,
 }
 
 impl KeyShares<'_> {
@@ -36,7 +37,7 @@ impl KeyShares<'_> {
 
     /// Hashes that this consumer still holds and that now belong to another.
     pub(crate) fn draining(&self, consumer: u64) -> Vec<DrainingHash> {
-        self.keyed.draining(consumer)
+        self.draining.get(&consumer).cloned().unwrap_or_default()
     }
 
     /// How many hashes of this consumer have drained.
@@ -50,7 +51,7 @@ impl Subscription {
         match &self.mode {
             Some(Mode::KeyShared(keyed)) => {
                 let ranges = keyed.ranges(self.consumers.iter().map(|consumer| consumer.key));
-                Some(KeyShares { keyed, ranges })
+                Some(KeyShares { keyed, ranges, draining: keyed.draining() })
             }
             None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::Failover(_)) => None,
         }
@@ -98,7 +99,7 @@ impl Subscription {
     /// The consumer that keeps one of this kind out.
     pub(crate) fn rival(&self, sub_type: SubscriptionType, wanted: &KeySharedPolicy) -> Option<&Consumer> {
         match (sub_type, &self.mode) {
-            (SubscriptionType::Exclusive, Some(Mode::Exclusive(_))) => self.consumers.first(),
+            (SubscriptionType::Exclusive, Some(Mode::Exclusive(_))) => self.active_consumer(),
             (SubscriptionType::KeyShared, Some(Mode::KeyShared(keyed))) => {
                 match keyed.selector.check_add(&wanted.ranges) {
                     Err(AssignError::Refused(Refusal::Conflict(key))) => self.consumer(key),
@@ -135,9 +136,9 @@ impl Subscription {
     }
 
     /// An entry that its consumer has lost is to be sent again.
-    pub(super) fn give_back(&mut self, key: u64, position: Position, pending: Pending) {
+    pub(super) fn give_back(&mut self, position: Position, pending: Pending) {
         self.replay.insert(position, pending.key_slot);
-        self.release(key, pending.key_slot);
+        self.release(pending.consumer, pending.key_slot);
         self.offer(pending.key_slot);
     }
 
@@ -157,13 +158,46 @@ impl Subscription {
         }
     }
 
-    /// Slots have other consumers than before.
-    pub(super) fn offer_all(&mut self) {
-        if let Some(Mode::KeyShared(keyed)) = &self.mode {
-            for slot in self.replay.slots() {
-                self.replay.offer(slot, keyed.receiver(slot));
+    /// The slots of a consumer of which entries wait. No others change hands when it comes or goes.
+    pub(super) fn waiting_slots_of(&self, key: u64) -> Vec<Slot> {
+        match &self.mode {
+            Some(Mode::KeyShared(keyed)) if self.replay.len() > 0 => {
+                keyed.selector.owned_by(key).into_iter().flat_map(|owned| self.replay.slots_in(owned)).collect()
             }
+            _ => Vec::new(),
         }
+    }
+
+    /// These slots have other consumers than before.
+    pub(super) fn offer_anew(&mut self, slots: Vec<Slot>) {
+        slots.into_iter().for_each(|slot| self.offer(Some(slot)));
+    }
+
+    /// The consumer may have become willing to take what waits for it.
+    pub(super) fn wake(&mut self, key: u64) {
+        if self.replay.len() > 0 {
+            self.replay.wake(key);
+        }
+    }
+
+    /// The first entry that waits and that its consumer can take.
+    fn first_to_take(&mut self, out: &mut Outboxes) -> Option<Position> {
+        let mut from = Position::EARLIEST;
+        while let Some((position, key)) = self.replay.next_awake(from) {
+            match self.consumers.get(key) {
+                Some(consumer) if consumer.is_able(0, self.topic, out) => return Some(position),
+                Some(consumer) if consumer.is_willing() => {}
+                Some(_) | None => self.replay.let_sleep(position),
+            }
+            from = position.next_entry();
+        }
+        None
+    }
+
+    /// Whether what waits of the slot is for a consumer that can take it.
+    fn is_taken(&self, slot: Slot, out: &mut Outboxes) -> bool {
+        let consumer = self.replay.offered_to(slot).and_then(|key| self.consumers.get(key));
+        consumer.is_some_and(|consumer| consumer.is_able(0, self.topic, out))
     }
 
     /// How many entries may be passed over.
@@ -189,26 +223,19 @@ impl Subscription {
 
     /// Entries that wait go before new ones, and those that have to wait longer are not read.
     pub(super) fn wish_for_keys(&mut self, out: &mut Outboxes) -> Option<Wish> {
-        let topic = self.topic;
-        let able: Vec<&Consumer> = self.consumers.iter().filter(|consumer| is_able(consumer, topic, out)).collect();
-        let permits: i64 = able.iter().map(|consumer| consumer.permits).sum();
-        let most = self.limits.read_entries.min(usize::try_from(permits).unwrap_or(usize::MAX));
-        if able.is_empty() {
+        let most = self.consumers.permits(self.limits.read_entries, 0, self.topic, out);
+        if most == 0 {
             return None;
         }
         if !self.failed_replay.waits
-            && let Some(from) = able.iter().filter_map(|consumer| self.replay.first_for(consumer.key)).min()
+            && let Some(from) = self.first_to_take(out)
         {
             // Up to the last one that somebody can take, of so many as one read may bring.
             let is_near = |position: &Position| {
                 position.ledger == from.ledger && position.entry.0 - from.entry.0 < self.limits.read_entries as i64
             };
-            let takes = |slot: Slot| {
-                let key = self.replay.offered_to(slot);
-                able.iter().any(|consumer| Some(consumer.key) == key)
-            };
             let near = self.replay.from(from).take_while(|(position, _)| is_near(position));
-            let wanted = near.filter(|(_, slot)| slot.is_some_and(takes)).take(most);
+            let wanted = near.filter(|(_, slot)| slot.is_some_and(|slot| self.is_taken(slot, out))).take(most);
             let last = wanted.last().map_or(from, |(position, _)| position);
             let entries = (last.entry.0 - from.entry.0) as usize + 1;
             return Some(Wish { kind: ReadKind::Replay, from, entries });
@@ -242,15 +269,14 @@ impl Subscription {
         if receiver == Receiver::Draining && kind == ReadKind::Next {
             keyed.turn_away(slot);
         }
-        let place = receiver.consumer().filter(|_| in_order).and_then(|key| self.places.get(&key).copied());
-        if let Some(place) = place
-            && self.can_take(place, &entry, out)
+        if let Some(key) = receiver.consumer().filter(|_| in_order)
+            && self.can_take(key, &entry, out)
         {
             if let Some(Mode::KeyShared(keyed)) = &mut self.mode {
-                keyed.hold(slot, self.consumers[place].key);
+                keyed.hold(slot, key);
             }
             self.skip(kind, entry.position);
-            self.send(place, entry, Some(slot), now_ms, out);
+            self.send(key, entry, Some(slot), now_ms, out);
             return true;
         }
         match kind {
@@ -259,8 +285,7 @@ impl Subscription {
             ReadKind::Next if self.passed_over() >= self.look_ahead() => false,
             // Passed over, so that the others get theirs; without others that would help nobody.
             ReadKind::Next => {
-                let topic = self.topic;
-                let helps = self.consumers.iter().any(|consumer| is_able(consumer, topic, out));
+                let helps = self.consumers.permits(1, 0, self.topic, out) > 0;
                 if helps {
                     self.skip(kind, entry.position);
                     self.replay.insert(entry.position, Some(slot));
@@ -272,19 +297,16 @@ impl Subscription {
     }
 
     /// Whether the consumer can take this entry now. If only its connection has no room, this is remembered.
-    fn can_take(&mut self, place: usize, entry: &Deliverable, out: &mut Outboxes) -> bool {
+    fn can_take(&mut self, key: u64, entry: &Deliverable, out: &mut Outboxes) -> bool {
         let weight = Outgoing::message_weight(entry.payload.len());
-        let consumer = &mut self.consumers[place];
-        if consumer.permits <= 0 || consumer.blocked {
-            return false;
-        }
-        let admitted = out.admits(consumer.slot, weight, self.topic);
-        consumer.refused = if admitted { 0 } else { weight };
-        admitted
+        let asked = self.consumers.change(key, |consumer| {
+            if !consumer.is_willing() {
+                return false;
+            }
+            let admitted = out.admits(consumer.slot, weight, self.topic);
+            consumer.refused = if admitted { 0 } else { weight };
+            admitted
+        });
+        asked == Some(true)
     }
-}
-
-/// It would take an entry like the last one that its connection had no room for.
-fn is_able(consumer: &Consumer, topic: u64, out: &mut Outboxes) -> bool {
-    consumer.permits > 0 && !consumer.blocked && out.admits(consumer.slot, consumer.refused, topic)
 }

@@ -1,13 +1,12 @@
 //! One consumer of a subscription.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use managed_ledger::Position;
-use rustc_hash::FxHashMap;
 
 use super::selector::Slot;
-use crate::outbound::OutSlot;
+use crate::outbound::{OutSlot, Outboxes};
 use crate::producing::Peer;
 use crate::topic::Rates;
 
@@ -30,13 +29,13 @@ pub(crate) struct Consumer {
     pub counters: ConsumerCounters,
     /// Messages out, bytes out, messages redelivered, messages acknowledged.
     pub rates: Rates<4>,
-    /// It knows that the topic has ended and that it has everything.
-    pub told_end: bool,
     /// Messages that may still be sent. A whole batch goes out on the last permit, so it may be negative.
     pub(super) permits: i64,
     /// Shared and key_shared only: entries sent that are not acknowledged.
-    pub(super) pending: FxHashMap<Position, Pending>,
-    /// Sum over `pending`.
+    pub(super) held: usize,
+    /// Their positions, among some that it holds no longer.
+    pub(super) sent: VecDeque<Position>,
+    /// Their messages.
     pub(super) unacked: u64,
     /// Too much is unacknowledged: nothing more until half of it is.
     pub(super) blocked: bool,
@@ -44,9 +43,17 @@ pub(crate) struct Consumer {
     pub(super) refused: usize,
 }
 
+/// The order of turns: by priority, then as they came.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    pub priority: i32,
+    pub key: u64,
+}
+
 /// An entry that a consumer has got.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pending {
+    pub consumer: u64,
     /// That are not acknowledged.
     pub messages: u32,
     /// Where keys have their consumers.
@@ -80,9 +87,9 @@ impl Consumer {
             connected_since_ms: 0,
             counters: ConsumerCounters::default(),
             rates: Rates::default(),
-            told_end: false,
             permits: 0,
-            pending: FxHashMap::default(),
+            held: 0,
+            sent: VecDeque::new(),
             unacked: 0,
             blocked: false,
             refused: 0,
@@ -99,5 +106,20 @@ impl Consumer {
 
     pub(crate) fn is_blocked(&self) -> bool {
         self.blocked
+    }
+
+    pub(super) fn rank(&self) -> Rank {
+        Rank { priority: self.priority, key: self.key }
+    }
+
+    pub(super) fn is_willing(&self) -> bool {
+        self.permits > 0 && !self.blocked
+    }
+
+    /// It would take a message of this weight, and one like the last that its connection had no room for.
+    pub(super) fn is_able(&self, weight: usize, topic: u64, out: &mut Outboxes) -> bool {
+        #[cfg(test)]
+        super::tests::LOOKS.with(|looks| looks.set(looks.get() + 1));
+        self.is_willing() && out.admits(self.slot, weight.max(self.refused), topic)
     }
 }

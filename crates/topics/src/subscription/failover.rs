@@ -1,7 +1,7 @@
 //! Who of a failover subscription gets the messages.
 
-use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::cmp::{Ordering, Reverse};
+use std::collections::BTreeSet;
 
 use pulsar_proto::hash::murmur3;
 
@@ -11,40 +11,31 @@ use crate::outbound::{Outboxes, Outgoing};
 /// How many points each consumer has on the ring, as in the original.
 const POINTS: u32 = 100;
 
-/// What decides, besides the consumers.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Spread<'a> {
-    /// The topic's full name.
-    pub topic: &'a str,
-    /// Index parsed from the name; `None` for a topic that is no partition.
-    pub partition: Option<u32>,
-    /// Partitions are spread by hash, too.
-    pub by_hash: bool,
-}
+/// Up to so many consumers all hear of each change, as in the original. Of more only those whom it concerns.
+const ALL_TOLD: usize = 100;
 
 /// The order in which consumers stand: by priority, then by name (as Java compares strings).
 pub(super) fn order((a_priority, a_name): (i32, &str), (b_priority, b_name): (i32, &str)) -> Ordering {
     a_priority.cmp(&b_priority).then_with(|| a_name.encode_utf16().cmp(b_name.encode_utf16()))
 }
 
-/// The index of the consumer that is active, of those with the best priority in [`order`]. There must be one.
-///
-/// Partitions take turns, so that the partitions of a topic are spread evenly. A topic that is no partition takes the
-/// consumer whose point on a ring of hashes follows that of its name, so that topics are spread evenly.
-pub(super) fn choose<'a>(names: impl ExactSizeIterator<Item = &'a str>, spread: Spread<'_>) -> usize {
-    match spread.partition {
-        Some(partition) if !spread.by_hash => partition as usize % names.len(),
-        Some(_) | None => {
-            let mut ring = BTreeMap::new();
-            for (index, name) in names.enumerate() {
-                for point in 0..POINTS {
-                    // Who comes later takes the point from who was there.
-                    ring.insert(murmur3(format!("{name}{point}").as_bytes()), index);
-                }
-            }
-            let after = ring.range(murmur3(spread.topic.as_bytes())..).next();
-            after.or_else(|| ring.first_key_value()).map_or(0, |(_, index)| *index)
-        }
+/// Of a consumer on a topic, by a ring of hashes; the least wins.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    priority: i32,
+    /// From the hash of the topic's name to the next of the consumer's points.
+    distance: u32,
+    /// Who comes later in [`order`] takes a point from who was there.
+    name: Reverse<Vec<u16>>,
+    key: Reverse<u64>,
+}
+
+impl Claim {
+    fn new(key: u64, priority: i32, name: &str, topic: &str) -> Self {
+        let topic = murmur3(topic.as_bytes());
+        let distances = (0..POINTS).map(|point| murmur3(format!("{name}{point}").as_bytes()).wrapping_sub(topic));
+        let distance = distances.fold(u32::MAX, u32::min);
+        Self { priority, distance, name: Reverse(name.encode_utf16().collect()), key: Reverse(key) }
     }
 }
 
@@ -55,6 +46,31 @@ pub(super) struct Failover {
     pub active: Option<u64>,
     /// When the active consumer begins: whoever was active before has time to acknowledge what it has.
     pub due_ms: Option<u64>,
+    claims: BTreeSet<Claim>,
+    /// Who may not know how it stands.
+    concerned: BTreeSet<u64>,
+}
+
+impl Failover {
+    /// `topic`: its full name.
+    pub(super) fn add(&mut self, consumer: &Consumer, topic: &str) {
+        self.claims.insert(Claim::new(consumer.key, consumer.priority, &consumer.name, topic));
+    }
+
+    pub(super) fn remove(&mut self, consumer: &Consumer, topic: &str) {
+        self.claims.remove(&Claim::new(consumer.key, consumer.priority, &consumer.name, topic));
+    }
+
+    /// Who is to be active. `best`: those with the best priority, in [`order`].
+    ///
+    /// Partitions take turns, so that those of a topic are spread evenly. Without a `partition` it is the consumer whose point on a
+    /// ring of hashes follows that of the topic's name, so that topics are spread evenly.
+    fn choose(&self, best: &[u64], partition: Option<u32>) -> Option<u64> {
+        match partition {
+            Some(partition) => Some(best[(partition as usize).checked_rem(best.len())?]),
+            None => self.claims.first().map(|claim| claim.key.0),
+        }
+    }
 }
 
 impl Subscription {
@@ -76,20 +92,15 @@ impl Subscription {
     }
 
     /// Chooses anew who is active. True: somebody else than before.
-    pub(super) fn choose_active(&mut self, topic: &str, now_ms: u64, out: &mut Outboxes) -> bool {
+    pub(super) fn choose_active(&mut self, now_ms: u64, newcomer: Option<u64>, out: &mut Outboxes) -> bool {
         let Some(Mode::Failover(failover)) = &mut self.mode else { return false };
-        let Some(best) = self.consumers.first().map(|consumer| consumer.priority) else {
-            *failover = Failover::default();
-            return false;
-        };
-        let count = self.consumers.partition_point(|consumer| consumer.priority == best);
-        let names = self.consumers[..count].iter().map(|consumer| &*consumer.name);
-        let partition = u32::try_from(self.partition).ok();
-        let spread = Spread { topic, partition, by_hash: self.limits.failover_by_hash };
-        let chosen = self.consumers[choose(names, spread)].key;
-        if failover.active.replace(chosen) == Some(chosen) {
+        let partition = u32::try_from(self.partition).ok().filter(|_| !self.limits.failover_by_hash);
+        let chosen = failover.choose(self.consumers.best(), partition);
+        let before = std::mem::replace(&mut failover.active, chosen);
+        if before == chosen {
             return false;
         }
+        failover.concerned.extend([before, chosen, newcomer].into_iter().flatten());
         // What a read brings that was begun for the one before is not for this one, who begins with what is before it.
         self.reading = None;
         match self.limits.failover_delay_ms {
@@ -112,8 +123,10 @@ impl Subscription {
         let Some(Mode::Failover(failover)) = &mut self.mode else { return };
         failover.due_ms = None;
         let active = failover.active;
+        let concerned = Vec::from_iter(std::mem::take(&mut failover.concerned));
         self.rewind();
-        self.consumers.iter().for_each(|consumer| tell_active(consumer, active, out));
+        let told = if self.consumers.len() <= ALL_TOLD { self.consumers.keys() } else { &concerned };
+        told.iter().filter_map(|key| self.consumer(*key)).for_each(|consumer| tell_active(consumer, active, out));
     }
 }
 
@@ -128,7 +141,10 @@ mod tests {
 
     fn check(topic: &str, partition: Option<u32>, by_hash: bool, names: &str, expected: &str) {
         let names: Vec<&str> = names.split(' ').collect();
-        let index = choose(names.iter().copied(), Spread { topic, partition, by_hash });
+        let claims = names.iter().zip(0..).map(|(name, key)| Claim::new(key, 0, name, topic)).collect();
+        let keys: Vec<u64> = (0..names.len() as u64).collect();
+        let failover = Failover { claims, ..Failover::default() };
+        let index = failover.choose(&keys, partition.filter(|_| !by_hash)).unwrap() as usize;
         assert_eq!(names[index], expected, "{topic} {partition:?} {by_hash}");
     }
 

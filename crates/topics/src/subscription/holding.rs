@@ -8,17 +8,9 @@ impl Subscription {
     /// Only so many messages of the entry are neither acknowledged nor held. The others count against no limit, so that a transaction
     /// may be larger than those; but the entry stays with its consumer, and so does its key. True: dispatch may be possible again.
     pub(crate) fn held_but(&mut self, position: Position, remaining: u32) -> bool {
-        for consumer in &mut self.consumers {
-            let Some(pending) = consumer.pending.get_mut(&position) else { continue };
-            let held = pending.messages.saturating_sub(remaining);
-            pending.messages -= held;
-            consumer.unacked -= u64::from(held);
-            consumer.counters.acked += u64::from(held);
-            self.unacked -= u64::from(held);
-            self.counters.acked += u64::from(held);
-            return self.unblock();
-        }
-        false
+        let Some(done) = self.consumers.reduce(position, remaining) else { return false };
+        self.count_acks(done.consumer, u64::from(done.messages));
+        self.unblock(done.consumer)
     }
 
     /// All that is left of the entry is held: reading goes on behind it.
@@ -30,14 +22,10 @@ impl Subscription {
     /// A transaction that held something of the entry is aborted.
     pub(crate) fn send_again(&mut self, position: Position) {
         let withheld = self.withheld.remove(&position);
-        for consumer in &mut self.consumers {
-            let Some(pending) = consumer.pending.remove(&position) else { continue };
-            consumer.unacked -= u64::from(pending.messages);
-            self.unacked -= u64::from(pending.messages);
+        if let Some(pending) = self.consumers.take(position) {
             *self.redeliveries.entry(position).or_default() += 1;
-            let key = consumer.key;
-            self.give_back(key, position, pending);
-            self.unblock();
+            self.give_back(position, pending);
+            self.unblock(pending.consumer);
             return;
         }
         let slot = match (&self.mode, withheld) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rustc_hash::FxHashMap;
 
-use super::selector::{Selector, Slot, ranges_of};
+use super::selector::{Owned, Selector, Slot, ranges_of};
 use crate::consuming::KeySharedPolicy;
 use crate::stats::DrainingHash;
 
@@ -110,22 +110,25 @@ impl Keyed {
 
     /// Inclusive ranges of slots by consumer.
     pub(super) fn ranges(&self, consumers: impl Iterator<Item = u64>) -> BTreeMap<u64, Vec<(u32, u32)>> {
-        let owned = self.selector.owned();
-        consumers.map(|consumer| (consumer, ranges_of(&owned, consumer))).collect()
+        let mut owned: BTreeMap<u64, Vec<Owned>> = consumers.map(|consumer| (consumer, Vec::new())).collect();
+        for one in self.selector.owned() {
+            owned.entry(one.consumer).or_default().push(one);
+        }
+        owned.into_iter().map(|(consumer, owned)| (consumer, ranges_of(&owned, consumer))).collect()
     }
 
-    /// Slots that this consumer holds, and that now belong to another.
-    pub(super) fn draining(&self, consumer: u64) -> Vec<DrainingHash> {
-        let held = self.holders.iter().filter(|(_, holder)| holder.consumer == consumer);
-        let moved = held.filter(|(slot, _)| self.selector.select(**slot) != Some(consumer));
-        let mut draining: Vec<DrainingHash> = moved
-            .map(|(slot, holder)| DrainingHash {
+    /// By consumer: slots that it holds, and that now belong to another.
+    pub(super) fn draining(&self) -> BTreeMap<u64, Vec<DrainingHash>> {
+        let mut draining: BTreeMap<u64, Vec<DrainingHash>> = BTreeMap::new();
+        let moved = self.holders.iter().filter(|(slot, holder)| self.selector.select(**slot) != Some(holder.consumer));
+        for (slot, holder) in moved {
+            draining.entry(holder.consumer).or_default().push(DrainingHash {
                 hash: u32::from(slot.number()),
                 unack_msgs: holder.entries,
                 blocked_attempts: holder.turned_away,
-            })
-            .collect();
-        draining.sort_unstable_by_key(|one| one.hash);
+            });
+        }
+        draining.values_mut().for_each(|hashes| hashes.sort_unstable_by_key(|one| one.hash));
         draining
     }
 

@@ -6,10 +6,12 @@
 mod by_key;
 mod chunks;
 mod consumer;
+mod consumers;
 mod delayed;
 mod failover;
 mod holding;
 mod keyed;
+mod on_demand;
 mod replay;
 mod ring;
 mod selector;
@@ -31,15 +33,17 @@ use pulsar_proto::entry_facts::Chunk;
 use rustc_hash::FxHashMap;
 
 use self::chunks::Chunks;
+use self::consumers::{Consumers, Order};
 use self::delayed::Delayed;
 use self::failover::Failover;
 use self::keyed::Keyed;
+use self::on_demand::OnDemand;
 use self::replay::Replay;
 use self::sticky::Sticky;
 use self::throttle::Throttle;
 use crate::backoff::Backoff;
 use crate::consuming::{KeySharedPolicy, SubscriptionType};
-use crate::outbound::Outboxes;
+use crate::outbound::{OutSlot, Outboxes, Outgoing};
 use crate::topic::{DropRate, Holds, Rates, ReadsCompacted, Use};
 
 pub(crate) use self::by_key::KeyShares;
@@ -83,19 +87,19 @@ pub(crate) struct Join<'a> {
 /// The type of a subscription, with what only this type needs.
 enum Mode {
     /// With the ranges of keys that its consumer wants, if it does not want all.
-    Exclusive(Option<Sticky>),
+    Exclusive(Option<Box<Sticky>>),
     Shared,
-    Failover(Failover),
-    KeyShared(Keyed),
+    Failover(Box<Failover>),
+    KeyShared(Box<Keyed>),
 }
 
 impl Mode {
     fn new(join: Join<'_>, limits: &DispatchLimits) -> Self {
         match join.sub_type {
-            SubscriptionType::Exclusive => Mode::Exclusive((!join.key_shared.ranges.is_empty()).then(Sticky::default)),
+            SubscriptionType::Exclusive => Mode::Exclusive((!join.key_shared.ranges.is_empty()).then(Box::default)),
             SubscriptionType::Shared => Mode::Shared,
-            SubscriptionType::Failover => Mode::Failover(Failover::default()),
-            SubscriptionType::KeyShared => Mode::KeyShared(Keyed::new(join.key_shared, limits.ring_points)),
+            SubscriptionType::Failover => Mode::Failover(Box::default()),
+            SubscriptionType::KeyShared => Mode::KeyShared(Box::new(Keyed::new(join.key_shared, limits.ring_points))),
         }
     }
 }
@@ -140,14 +144,14 @@ pub(crate) enum ReadKind {
     Replay,
 }
 
-/// Invariants: a position is in one consumer's `pending`, in `replay` or in `delayed`, but never in two of them. Consumers are in
-/// the order of their priority. Exclusive: at most one consumer; exclusive and failover: nothing in `pending`, and in `replay` only
+/// Invariants: a position is held by one consumer, in `replay` or in `delayed`, but never in two of them. Consumers are in
+/// the order of their priority. Exclusive: at most one consumer; exclusive and failover: nothing is held, and in `replay` only
 /// what an aborted transaction held.
 pub(crate) struct Subscription {
     pub name: Arc<str>,
     pub cursor: CursorId,
     pub durable: bool,
-    pub limits: DispatchLimits,
+    limits: DispatchLimits,
     /// `None`: everything is sent as soon as somebody takes it.
     pub throttle: Option<Box<Throttle>>,
     pub counters: Counters,
@@ -183,7 +187,7 @@ pub(crate) struct Subscription {
     pub in_use: Use,
     pub properties: BTreeMap<String, String>,
     /// Its consumers want only the newest message of each key.
-    pub compacted: Option<ReadsCompacted>,
+    pub compacted: Option<Box<ReadsCompacted>>,
     /// Where it was moved last. Of what is trimmed the cursor knows nothing.
     pub sought: Option<Position>,
     /// What consumers are told instead of the positions of entries that nobody keeps.
@@ -192,22 +196,16 @@ pub(crate) struct Subscription {
     partition: i32,
     /// Of the consumers that are there, or were there last.
     mode: Option<Mode>,
-    consumers: Vec<Consumer>,
-    /// Consumer key to place in `consumers`.
-    places: FxHashMap<u64, usize>,
+    consumers: OnDemand<Consumers>,
     read_position: Position,
-    replay: Replay,
+    replay: OnDemand<Replay>,
     delayed: Delayed,
     /// Shared only.
     chunks: Chunks,
     redeliveries: FxHashMap<Position, u32>,
-    unacked: u64,
     blocked: bool,
     /// Weight of the message that no consumer could take, if that is what delivery waits for.
     refused: usize,
-    /// Whose turn it is, and how many entries of it are used up.
-    turn: usize,
-    turn_entries: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -230,18 +228,18 @@ impl Subscription {
     pub(crate) fn measure_rates(&mut self, elapsed_ms: u64) {
         let Counters { messages_out, bytes_out, redelivered, acked, expired, .. } = self.counters;
         self.rates.roll([messages_out, bytes_out, redelivered, acked, expired], elapsed_ms);
-        for consumer in &mut self.consumers {
-            let consumer::ConsumerCounters { messages_out, bytes_out, redelivered, acked, .. } = consumer.counters;
-            consumer.rates.roll([messages_out, bytes_out, redelivered, acked], elapsed_ms);
+        for key in self.consumers.keys().to_vec() {
+            self.consumers.change(key, |consumer| {
+                let consumer::ConsumerCounters { messages_out, bytes_out, redelivered, acked, .. } = consumer.counters;
+                consumer.rates.roll([messages_out, bytes_out, redelivered, acked], elapsed_ms);
+            });
         }
     }
 
     /// Where nobody holds what was sent: this many acknowledgements came in.
     pub(crate) fn count_acks(&mut self, key: u64, acks: u64) {
         self.counters.acked += acks;
-        if let Some(place) = self.places.get(&key).copied() {
-            self.consumers[place].counters.acked += acks;
-        }
+        self.consumers.change(key, |consumer| consumer.counters.acked += acks);
     }
 
     pub(crate) fn new(
@@ -283,18 +281,14 @@ impl Subscription {
             topic,
             partition,
             mode: None,
-            consumers: Vec::new(),
-            places: FxHashMap::default(),
+            consumers: OnDemand::default(),
             read_position: Position::EARLIEST,
-            replay: Replay::default(),
+            replay: OnDemand::default(),
             delayed: Delayed::default(),
             chunks: Chunks::default(),
             redeliveries: FxHashMap::default(),
-            unacked: 0,
             blocked: false,
             refused: 0,
-            turn: 0,
-            turn_entries: 0,
         }
     }
 
@@ -317,14 +311,14 @@ impl Subscription {
 
     /// Who gets everything, if one does.
     pub(crate) fn active_consumer(&self) -> Option<&Consumer> {
-        self.active_place().map(|place| &self.consumers[place])
+        self.consumers.get(self.active_key()?)
     }
 
-    fn active_place(&self) -> Option<usize> {
+    fn active_key(&self) -> Option<u64> {
         match &self.mode {
             None | Some(Mode::Shared | Mode::KeyShared(_)) => None,
-            Some(Mode::Exclusive(_)) => (!self.consumers.is_empty()).then_some(0),
-            Some(Mode::Failover(failover)) => failover.active.and_then(|key| self.places.get(&key).copied()),
+            Some(Mode::Exclusive(_)) => self.consumers.keys().first().copied(),
+            Some(Mode::Failover(failover)) => failover.active,
         }
     }
 
@@ -333,24 +327,16 @@ impl Subscription {
         self.active_consumer().is_none_or(|active| active.key == key)
     }
 
-    pub(crate) fn consumers(&self) -> &[Consumer] {
+    pub(crate) fn consumers(&self) -> &Consumers {
         &self.consumers
     }
 
-    pub(crate) fn consumers_mut(&mut self) -> &mut [Consumer] {
-        &mut self.consumers
-    }
-
     pub(crate) fn consumer(&self, key: u64) -> Option<&Consumer> {
-        self.places.get(&key).map(|place| &self.consumers[*place])
-    }
-
-    pub(crate) fn consumer_mut(&mut self, key: u64) -> Option<&mut Consumer> {
-        self.places.get(&key).map(|place| &mut self.consumers[*place])
+        self.consumers.get(key)
     }
 
     pub(crate) fn unacked(&self) -> u64 {
-        self.unacked
+        self.consumers.unacked()
     }
 
     pub(crate) fn is_blocked(&self) -> bool {
@@ -401,48 +387,85 @@ impl Subscription {
         match &mut self.mode {
             Some(Mode::KeyShared(keyed)) => keyed.selector.add(key, &consumer.name, &join.key_shared.ranges),
             Some(Mode::Exclusive(Some(wanted))) => wanted.add(key, &join.key_shared.ranges),
-            None | Some(Mode::Exclusive(None) | Mode::Shared | Mode::Failover(_)) => {}
+            Some(Mode::Failover(failover)) => failover.add(&consumer, join.topic),
+            None | Some(Mode::Exclusive(None) | Mode::Shared) => {}
         }
-        let before = |other: &Consumer| match &self.mode {
-            Some(Mode::Failover(_)) => {
-                failover::order((other.priority, &other.name), (consumer.priority, &consumer.name)).is_le()
-            }
-            None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::KeyShared(_)) => other.priority <= consumer.priority,
-        };
-        let place = self.consumers.partition_point(before);
-        self.consumers.insert(place, consumer);
-        self.index();
-        self.offer_all();
-        if !self.choose_active(join.topic, join.now_ms, out) {
+        let order = self.order();
+        self.consumers.insert(consumer, order);
+        self.offer_anew(self.waiting_slots_of(key));
+        let has_changed = self.choose_active(join.now_ms, Some(key), out);
+        if !has_changed {
             self.tell_newcomer(key, out);
         }
     }
 
-    /// Removes a consumer; what it had not acknowledged is sent again, to others. `now_ms`: monotonic.
-    pub(crate) fn leave(&mut self, key: u64, topic: &str, now_ms: u64, out: &mut Outboxes) -> Option<Consumer> {
-        let place = *self.places.get(&key)?;
-        let mut consumer = self.consumers.remove(place);
-        self.index();
-        self.unacked -= consumer.unacked;
-        self.chunks.forget(key);
-        if self.consumers.is_empty() {
-            // Whoever comes next begins at the mark-delete position.
-            self.rewind();
-            self.redeliveries.clear();
-        } else {
-            // Not counted: that a consumer goes (a restart, a rebalance) says nothing about its messages, and clients send away
-            // to a dead letter topic what was counted too often.
-            for (position, pending) in consumer.pending.drain() {
-                self.give_back(key, position, pending);
+    fn order(&self) -> Order {
+        match self.mode {
+            Some(Mode::Failover(_)) => {
+                |a, b| failover::order((a.priority, &a.name), (b.priority, &b.name)).then(a.key.cmp(&b.key))
             }
+            None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::KeyShared(_)) => |a, b| a.rank().cmp(&b.rank()),
         }
-        if let Some(Mode::KeyShared(keyed)) = &mut self.mode {
-            keyed.remove(key);
-            self.offer_all();
+    }
+
+    /// Removes a consumer, and answers with its connection. What it had not acknowledged is sent again, to others. `now_ms`: monotonic.
+    pub(crate) fn leave(&mut self, key: u64, topic: &str, now_ms: u64, out: &mut Outboxes) -> Option<OutSlot> {
+        let slot = self.consumers.get(key)?.slot;
+        if self.consumers.len() == 1 {
+            self.leave_all();
+            return Some(slot);
         }
-        self.choose_active(topic, now_ms, out);
-        self.unblock();
-        Some(consumer)
+        // Not counted: that a consumer goes (a restart, a rebalance) says nothing about its messages, and clients send away
+        // to a dead letter topic what was counted too often.
+        for (position, pending) in self.consumers.take_from(key, None) {
+            self.give_back(position, pending);
+        }
+        self.chunks.forget(key);
+        let (order, moving) = (self.order(), self.waiting_slots_of(key));
+        let consumer = self.consumers.remove(key, order)?;
+        match &mut self.mode {
+            Some(Mode::KeyShared(keyed)) => keyed.remove(key),
+            Some(Mode::Failover(failover)) => failover.remove(&consumer, topic),
+            None | Some(Mode::Exclusive(_) | Mode::Shared) => {}
+        }
+        self.offer_anew(moving);
+        self.choose_active(now_ms, None, out);
+        self.unblock(key);
+        Some(slot)
+    }
+
+    /// Removes all consumers. Whoever comes next begins at the mark-delete position.
+    pub(crate) fn leave_all(&mut self) {
+        self.consumers.clear();
+        self.chunks = Chunks::default();
+        self.redeliveries = FxHashMap::default();
+        self.blocked = false;
+        match &mut self.mode {
+            Some(Mode::KeyShared(keyed)) => **keyed = Keyed::new(&keyed.policy, self.limits.ring_points),
+            Some(Mode::Failover(failover)) => **failover = Failover::default(),
+            None | Some(Mode::Exclusive(_) | Mode::Shared) => {}
+        }
+        self.rewind();
+    }
+
+    /// Tells each consumer once that the topic has ended and that it has everything.
+    pub(crate) fn tell_end(&mut self, out: &mut Outboxes) {
+        if self.consumers.is_empty() {
+            return;
+        }
+        for consumer in self.consumers.take_untold().into_iter().filter_map(|key| self.consumers.get(key)) {
+            out.push(consumer.slot, Outgoing::ReachedEnd { consumer_id: consumer.consumer_id });
+        }
+    }
+
+    /// True: dispatch may be possible again.
+    pub(crate) fn set_limits(&mut self, limits: DispatchLimits) -> bool {
+        self.limits = limits;
+        let mut freed = false;
+        for key in self.consumers.keys().to_vec() {
+            freed |= self.unblock(key);
+        }
+        freed
     }
 
     /// Begins again at the first entry that is not acknowledged. Nothing may be pending.
@@ -515,33 +538,18 @@ impl Subscription {
     /// The entries read until now are gone: nothing of them is waited for or sent again. `dropped`: messages that nobody got.
     pub(crate) fn let_go(&mut self, dropped: u64) {
         self.dropped.total += dropped;
-        self.replay.clear();
-        if let Some(Mode::KeyShared(keyed)) = &mut self.mode {
-            keyed.forget_all();
-        }
-        self.redeliveries.clear();
-        for consumer in &mut self.consumers {
-            consumer.pending.clear();
-            consumer.unacked = 0;
-            consumer.blocked = false;
-        }
-        self.unacked = 0;
-        self.blocked = false;
+        self.forget_through(Position::LATEST);
         self.refused = 0;
-    }
-
-    fn index(&mut self) {
-        self.places = self.consumers.iter().enumerate().map(|(place, consumer)| (consumer.key, place)).collect();
-        self.turn = 0;
-        self.turn_entries = 0;
     }
 
     /// Adds permits. False for an unknown consumer.
     pub(crate) fn flow(&mut self, key: u64, permits: u32, now_ms: u64) -> bool {
         self.counters.last_flow_ms = now_ms;
-        let Some(consumer) = self.consumer_mut(key) else { return false };
-        consumer.permits += i64::from(permits);
-        consumer.counters.last_flow_ms = now_ms;
-        true
+        let known = self.consumers.change(key, |consumer| {
+            consumer.permits += i64::from(permits);
+            consumer.counters.last_flow_ms = now_ms;
+        });
+        self.wake(key);
+        known.is_some()
     }
 }

@@ -1,12 +1,14 @@
 //! Entries that have to be sent again, or for the first time after they were passed over.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use managed_ledger::Position;
 use rustc_hash::FxHashMap;
 
 use super::keyed::Receiver;
-use super::selector::Slot;
+use super::on_demand::Unused;
+use super::selector::{Owned, Slot};
 
 /// In the order of positions. Where keys matter, entries of a slot stand in a queue of their own, which is offered to the
 /// consumer that may have its first entry; so nobody looks through entries that have to wait.
@@ -16,9 +18,23 @@ use super::selector::Slot;
 #[derive(Default)]
 pub(super) struct Replay {
     positions: BTreeMap<Position, Option<Slot>>,
-    queues: FxHashMap<Slot, Queue>,
-    offers: FxHashMap<u64, BTreeSet<Position>>,
+    queues: BTreeMap<Slot, Queue>,
+    offers: Offers,
     unclaimed: usize,
+}
+
+#[derive(Default)]
+struct Offers {
+    by_consumer: FxHashMap<u64, BTreeSet<Position>>,
+    /// The first of each consumer, unless that was found unwilling and has not been woken since.
+    awake: BTreeMap<Position, u64>,
+}
+
+impl Unused for Replay {
+    fn unused() -> &'static Self {
+        static UNUSED: LazyLock<Replay> = LazyLock::new(Replay::default);
+        &UNUSED
+    }
 }
 
 struct Queue {
@@ -61,8 +77,10 @@ impl Replay {
         self.queues.contains_key(&slot)
     }
 
-    pub(super) fn slots(&self) -> Vec<Slot> {
-        self.queues.keys().copied().collect()
+    /// Those of which entries wait.
+    pub(super) fn slots_in(&self, owned: Owned) -> impl Iterator<Item = Slot> {
+        let first = Slot::at_least_one(u16::try_from(owned.first).unwrap_or(u16::MAX));
+        self.queues.range(first..).map(|(slot, _)| *slot).take_while(move |slot| u32::from(slot.number()) <= owned.last)
     }
 
     /// Whether nothing of its slot has to be sent before it.
@@ -75,8 +93,24 @@ impl Replay {
     }
 
     /// The first that the consumer may have.
-    pub(super) fn first_for(&self, consumer: u64) -> Option<Position> {
-        self.offers.get(&consumer).and_then(|offers| offers.first().copied())
+    fn first_for(&self, consumer: u64) -> Option<Position> {
+        self.offers.by_consumer.get(&consumer).and_then(|offers| offers.first().copied())
+    }
+
+    /// The next position from there on that is the first for a consumer who is awake, and that consumer.
+    pub(super) fn next_awake(&self, from: Position) -> Option<(Position, u64)> {
+        self.offers.awake.range(from..).next().map(|(position, consumer)| (*position, *consumer))
+    }
+
+    /// The consumer whose first this is need not be looked at before [`Self::wake`].
+    pub(super) fn let_sleep(&mut self, first: Position) {
+        self.offers.awake.remove(&first);
+    }
+
+    pub(super) fn wake(&mut self, consumer: u64) {
+        if let Some(first) = self.first_for(consumer) {
+            self.offers.awake.insert(first, consumer);
+        }
     }
 
     pub(super) fn insert(&mut self, position: Position, slot: Option<Slot>) {
@@ -122,24 +156,19 @@ impl Replay {
         queue.receiver = to;
         self.unclaimed += if queue.is_unclaimed() { queue.positions.len() } else { 0 };
     }
-
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
-    }
 }
 
-fn move_offer(
-    offers: &mut FxHashMap<u64, BTreeSet<Position>>,
-    receiver: Receiver,
-    from: Option<Position>,
-    to: Option<Position>,
-) {
+fn move_offer(offers: &mut Offers, receiver: Receiver, from: Option<Position>, to: Option<Position>) {
     let Some(consumer) = receiver.consumer() else { return };
-    let offered = offers.entry(consumer).or_default();
+    let offered = offers.by_consumer.entry(consumer).or_default();
+    if let Some(first) = offered.first() {
+        offers.awake.remove(first);
+    }
     from.into_iter().for_each(|position| _ = offered.remove(&position));
     offered.extend(to);
-    if offered.is_empty() {
-        offers.remove(&consumer);
+    match offered.first() {
+        Some(first) => _ = offers.awake.insert(*first, consumer),
+        None => _ = offers.by_consumer.remove(&consumer),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Consistent hashing: each consumer has some points on a ring, and a slot belongs to the consumer whose point follows it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use pulsar_proto::hash::murmur3;
@@ -17,6 +17,14 @@ pub(super) struct Ring {
     points_per_consumer: u32,
     points: BTreeMap<u16, Vec<u64>>,
     members: FxHashMap<u64, Member>,
+    numbers: BTreeMap<Arc<str>, Numbers>,
+}
+
+/// Of the consumers of one name: all below `end` are taken, but for those that are `free`.
+#[derive(Default)]
+struct Numbers {
+    end: u32,
+    free: BTreeSet<u32>,
 }
 
 struct Member {
@@ -27,7 +35,7 @@ struct Member {
 
 impl Ring {
     pub(super) fn new(points_per_consumer: u32) -> Self {
-        Self { points_per_consumer, points: BTreeMap::new(), members: FxHashMap::default() }
+        Self { points_per_consumer, points: BTreeMap::new(), members: FxHashMap::default(), numbers: BTreeMap::new() }
     }
 
     /// The slot of a key with this hash.
@@ -36,11 +44,9 @@ impl Ring {
     }
 
     pub(super) fn add(&mut self, consumer: u64, name: &Arc<str>) {
-        let mut taken: Vec<u32> =
-            self.members.values().filter(|member| member.name == *name).map(|member| member.number).collect();
-        taken.sort_unstable();
-        let free = taken.iter().zip(0..).find(|(taken, number)| **taken != *number);
-        let number = free.map_or(taken.len() as u32, |(_, number)| number);
+        let numbers = self.numbers.entry(name.clone()).or_default();
+        let number = numbers.free.pop_first().unwrap_or(numbers.end);
+        numbers.end = numbers.end.max(number + 1);
         let member = Member { name: name.clone(), number };
         for point in member.points(self.points_per_consumer) {
             self.points.entry(point).or_default().push(consumer);
@@ -50,6 +56,12 @@ impl Ring {
 
     pub(super) fn remove(&mut self, consumer: u64) {
         let Some(member) = self.members.remove(&consumer) else { return };
+        if let Some(numbers) = self.numbers.get_mut(&member.name) {
+            numbers.free.insert(member.number);
+            if numbers.free.len() == numbers.end as usize {
+                self.numbers.remove(&member.name);
+            }
+        }
         for point in member.points(self.points_per_consumer) {
             if let Some(here) = self.points.get_mut(&point) {
                 here.retain(|other| *other != consumer);
@@ -63,6 +75,17 @@ impl Ring {
     pub(super) fn select(&self, slot: Slot) -> Option<u64> {
         let next = self.points.range(slot.number()..).next().or_else(|| self.points.first_key_value());
         next.and_then(|(_, here)| here.first().copied())
+    }
+
+    pub(super) fn owned_by(&self, consumer: u64) -> Vec<Owned> {
+        let points = self.members.get(&consumer).into_iter().flat_map(|member| member.points(self.points_per_consumer));
+        let behind = |point: Option<(&u16, _)>| point.map_or(1, |(point, _)| u32::from(*point) + 1);
+        let up_to =
+            |point: u16| Owned { first: behind(self.points.range(..point).next_back()), last: point.into(), consumer };
+        let rest = Owned { first: behind(self.points.last_key_value()), last: SLOTS, consumer };
+        let is_own =
+            |one: &Owned| one.first <= one.last && self.select(Slot::at_least_one(one.last as u16)) == Some(consumer);
+        points.map(up_to).chain([rest]).filter(is_own).collect()
     }
 
     /// Which slots belong to whom, in order.

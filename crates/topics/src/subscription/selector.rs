@@ -114,6 +114,15 @@ impl Selector {
         }
     }
 
+    /// The slots of one consumer, in no order.
+    pub(super) fn owned_by(&self, consumer: u64) -> Vec<Owned> {
+        match self {
+            Selector::Ring(ring) => ring.owned_by(consumer),
+            Selector::Splits(splits) => splits.owned_by(consumer).into_iter().collect(),
+            Selector::Sticky(sticky) => sticky.owned_by(consumer),
+        }
+    }
+
     /// Which slots belong to whom, in order.
     pub(super) fn owned(&self) -> Vec<Owned> {
         match self {
@@ -129,6 +138,28 @@ mod tests {
     use pulsar_proto::hash::murmur3;
 
     use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn each_consumer_knows_its_slots(toggles in proptest::collection::vec(0u64..12, 0..40), how in 0usize..3) {
+            let (mode, points) =
+                [(KeySharedMode::AutoSplit, Some(4)), (KeySharedMode::AutoSplit, None), (KeySharedMode::Sticky, None)][how];
+            let (mut selector, mut present) = (Selector::new(mode, points), std::collections::BTreeSet::new());
+            for consumer in toggles {
+                let first = consumer as i32 * 100;
+                let ranges = [0, 5, 50].map(|more| HashRange { first: first + more, last: first + more + 9 });
+                if present.remove(&consumer) {
+                    selector.remove(consumer);
+                } else {
+                    present.insert(consumer);
+                    selector.add(consumer, &format!("c{}", consumer % 3).into(), &ranges);
+                }
+                let mut owned: Vec<Owned> = (0..12).flat_map(|consumer| selector.owned_by(consumer)).collect();
+                owned.sort_unstable_by_key(|one| one.first);
+                assert_eq!(owned, selector.owned());
+            }
+        }
+    }
 
     /// Of Pulsar 4.0.1, for ranges; those of the ring are beside it.
     #[test]

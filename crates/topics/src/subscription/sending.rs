@@ -18,22 +18,18 @@ impl Subscription {
             return self.wish_for_keys(out);
         }
         let (topic, weight) = (self.topic, self.refused);
-        let willing = |consumer: &&Consumer| consumer.permits > 0 && !consumer.blocked;
-        let takers = match self.active_place() {
-            Some(place) => &self.consumers[place..=place],
-            None => &self.consumers[..],
-        };
-        let mut permits = 0;
-        for consumer in takers.iter().filter(willing) {
-            // Without this look it would be read again and again for nobody.
-            if out.admits(consumer.slot, weight, topic) {
-                permits += consumer.permits;
+        let most = self.limits.read_entries;
+        // Without a look at the connections it would be read again and again for nobody.
+        let entries = match self.active_consumer() {
+            Some(active) if active.is_able(weight, topic, out) => {
+                most.min(usize::try_from(active.permits).unwrap_or(most))
             }
-        }
-        if permits <= 0 {
+            Some(_) => 0,
+            None => self.consumers.permits(most, weight, topic, out),
+        };
+        if entries == 0 {
             return None;
         }
-        let entries = self.limits.read_entries.min(usize::try_from(permits).unwrap_or(usize::MAX));
         let Some(first) = self.replay.first().filter(|_| !self.failed_replay.waits) else {
             let next = Wish { kind: ReadKind::Next, from: self.read_position, entries };
             return (!self.failed_next.waits && !self.delayed.is_full()).then_some(next);
@@ -84,8 +80,9 @@ impl Subscription {
 
     /// The batch of a new read starts with the next consumer.
     pub(crate) fn begin_batch(&mut self) {
-        self.turn += 1;
-        self.turn_entries = 0;
+        if let Some(Mode::Shared) = self.mode {
+            self.consumers.pass_turn();
+        }
     }
 
     /// Sends the entry to the consumer whose turn it is. False: nobody can take it, it stays where it was.
@@ -102,23 +99,23 @@ impl Subscription {
             None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::Failover(_)) => {}
         }
         let weight = Outgoing::message_weight(entry.payload.len());
-        let Some(place) = self.choose(weight, entry.chunk, out) else {
+        let Some(key) = self.choose(weight, entry.chunk, out) else {
             self.refused = weight;
             return false;
         };
         self.refused = 0;
         if let (Some(chunk), Some(Mode::Shared)) = (entry.chunk, &self.mode) {
-            self.chunks.sent(chunk, self.consumers[place].key);
+            self.chunks.sent(chunk, key);
         }
         self.skip(kind, entry.position);
-        self.send(place, entry, None, now_ms, out);
+        self.send(key, entry, None, now_ms, out);
         true
     }
 
     /// `key_slot`: of the entry, where keys have their consumers.
     pub(super) fn send(
         &mut self,
-        place: usize,
+        key: u64,
         entry: Deliverable,
         key_slot: Option<Slot>,
         now_ms: u64,
@@ -126,69 +123,51 @@ impl Subscription {
     ) {
         let is_shared = self.is_shared();
         let redelivery_count = self.redeliveries.get(&entry.position).copied().unwrap_or(0);
-        let consumer = &mut self.consumers[place];
         let bytes = entry.payload.len() as u64;
         let messages = u64::from(entry.messages);
-        consumer.permits -= i64::from(entry.messages);
-        consumer.counters.messages_out += messages;
-        consumer.counters.bytes_out += bytes;
-        consumer.counters.entries_out += 1;
-        consumer.counters.last_consumed_ms = now_ms;
+        let redelivered = if redelivery_count > 0 { messages } else { 0 };
         self.counters.messages_out += messages;
         self.counters.bytes_out += bytes;
+        self.counters.redelivered += redelivered;
         self.counters.last_consumed_ms = now_ms;
-        if redelivery_count > 0 {
-            consumer.counters.redelivered += messages;
-            self.counters.redelivered += messages;
-        }
         if is_shared {
-            consumer.pending.insert(entry.position, Pending { messages: entry.messages, key_slot });
-            consumer.unacked += messages;
-            consumer.blocked = consumer.unacked >= self.limits.unacked_per_consumer;
-            self.unacked += messages;
-            self.blocked = self.unacked >= self.limits.unacked_per_subscription;
+            self.consumers.hold(entry.position, Pending { consumer: key, messages: entry.messages, key_slot });
+            self.blocked = self.consumers.unacked() >= self.limits.unacked_per_subscription;
         }
-        let message = OutgoingMessage {
-            consumer_id: consumer.consumer_id,
-            position: self.shown_as.unwrap_or(entry.position),
-            partition: self.partition,
-            redelivery_count,
-            ack_set: entry.ack_set,
-            consumer_epoch: consumer.epoch,
-            entry: entry.payload,
-        };
-        out.push(consumer.slot, Outgoing::Message(message));
+        self.consumers.change(key, |consumer| {
+            consumer.permits -= i64::from(entry.messages);
+            consumer.blocked = is_shared && consumer.unacked >= self.limits.unacked_per_consumer;
+            consumer.counters.messages_out += messages;
+            consumer.counters.bytes_out += bytes;
+            consumer.counters.entries_out += 1;
+            consumer.counters.redelivered += redelivered;
+            consumer.counters.last_consumed_ms = now_ms;
+            let message = OutgoingMessage {
+                consumer_id: consumer.consumer_id,
+                position: self.shown_as.unwrap_or(entry.position),
+                partition: self.partition,
+                redelivery_count,
+                ack_set: entry.ack_set,
+                consumer_epoch: consumer.epoch,
+                entry: entry.payload,
+            };
+            out.push(consumer.slot, Outgoing::Message(message));
+        });
     }
 
     /// Who gets a message of this weight: round robin among the first priority level that has somebody with permits and room.
     /// The rest of a chunked message waits for the consumer that has the beginning, and what follows waits with it: a client
     /// gives permits back for chunks at once.
-    fn choose(&mut self, weight: usize, chunk: Option<Chunk>, out: &mut Outboxes) -> Option<usize> {
+    fn choose(&mut self, weight: usize, chunk: Option<Chunk>, out: &mut Outboxes) -> Option<u64> {
         if self.blocked {
             return None;
         }
-        let count = self.consumers.len();
         let topic = self.topic;
-        let mut able =
-            |consumer: &Consumer| consumer.permits > 0 && !consumer.blocked && out.admits(consumer.slot, weight, topic);
-        let bound = chunk.and_then(|chunk| self.chunks.consumer(chunk)).and_then(|key| self.places.get(&key).copied());
-        if let Some(place) = self.active_place().or(bound) {
-            return able(&self.consumers[place]).then_some(place);
+        let mut is_able = |consumer: &Consumer| consumer.is_able(weight, topic, out);
+        let bound = self.active_key().or_else(|| self.chunks.consumer(chunk?));
+        match bound.and_then(|key| self.consumers.get(key)) {
+            Some(consumer) => is_able(consumer).then_some(consumer.key),
+            None => self.consumers.take_turn(self.limits.round_robin_entries, is_able),
         }
-        let first = self.consumers.iter().position(&mut able)?;
-        let level = self.consumers[first].priority;
-        let end = first + self.consumers[first..].partition_point(|consumer| consumer.priority == level);
-        let present = self.turn % count;
-        let in_level = (first..end).contains(&present);
-        if in_level && self.turn_entries < self.limits.round_robin_entries && able(&self.consumers[present]) {
-            self.turn = present;
-            self.turn_entries += 1;
-            return Some(present);
-        }
-        let start = if in_level { present + 1 } else { first };
-        let chosen = (start..end).chain(first..start.min(end)).find(|place| able(&self.consumers[*place]))?;
-        self.turn = chosen;
-        self.turn_entries = 1;
-        Some(chosen)
     }
 }

@@ -2,73 +2,54 @@
 
 use managed_ledger::Position;
 
+use super::Subscription;
 use super::consumer::Pending;
-use super::{Consumer, Subscription};
 
 impl Subscription {
     /// The entry is acknowledged, or (`remaining` > 0) only that many of its messages are not yet. True: dispatch may be
     /// possible again.
     pub(crate) fn acked(&mut self, key: u64, position: Position, remaining: u32, now_ms: u64) -> bool {
         self.counters.last_acked_ms = now_ms;
-        let own = self.places.get(&key).copied();
-        if let Some(place) = own {
-            self.consumers[place].counters.last_acked_ms = now_ms;
-        }
+        self.consumers.change(key, |consumer| consumer.counters.last_acked_ms = now_ms);
         if remaining == 0 {
             self.replay.remove(position);
             if !self.redeliveries.is_empty() {
                 self.redeliveries.remove(&position);
             }
         }
-        let holds = |consumer: &Consumer| consumer.pending.contains_key(&position);
-        let owner = match own {
-            Some(place) if holds(&self.consumers[place]) => Some(place),
-            // Somebody may acknowledge what another got.
-            _ => self.consumers.iter().position(holds),
-        };
-        let Some(place) = owner else { return false };
-        let consumer = &mut self.consumers[place];
-        let Pending { messages: before, key_slot } = consumer.pending[&position];
-        let holder = consumer.key;
-        if remaining == 0 {
-            consumer.pending.remove(&position);
-        } else if remaining < before {
-            consumer.pending.insert(position, Pending { messages: remaining, key_slot });
+        if remaining > 0 {
+            return self.held_but(position, remaining);
         }
-        let done = u64::from(before.saturating_sub(remaining));
-        consumer.unacked -= done;
-        consumer.counters.acked += done;
-        self.counters.acked += done;
-        self.unacked -= done;
-        let free = remaining == 0 && self.release(holder, key_slot);
-        self.unblock() || free
+        // Somebody may acknowledge what another got.
+        let Some(done) = self.consumers.take(position) else { return false };
+        self.count_acks(done.consumer, u64::from(done.messages));
+        self.settled(done)
+    }
+
+    /// Its consumer is rid of an entry for good. True: dispatch may be possible again.
+    fn settled(&mut self, done: Pending) -> bool {
+        let free = self.release(done.consumer, done.key_slot);
+        self.unblock(done.consumer) || free
     }
 
     /// Everything up to and including `position` is acknowledged, by an operator or a cumulative acknowledgement.
     pub(crate) fn acked_up_to(&mut self, position: Position, now_ms: u64) {
         self.counters.last_acked_ms = now_ms;
+        self.forget_through(position);
+    }
+
+    /// Nothing up to and including `position` is waited for or sent again.
+    pub(super) fn forget_through(&mut self, position: Position) {
         while let Some(first) = self.replay.first().filter(|first| *first <= position) {
             self.replay.remove(first);
         }
         self.redeliveries.retain(|other, _| *other > position);
-        let mut released = Vec::new();
-        for consumer in &mut self.consumers {
-            let mut done = 0;
-            consumer.pending.retain(|other, pending| {
-                let keep = *other > position;
-                if !keep {
-                    done += u64::from(pending.messages);
-                    released.extend(pending.key_slot.map(|slot| (consumer.key, slot)));
-                }
-                keep
-            });
-            consumer.unacked -= done;
-            self.unacked -= done;
+        let done: Vec<Position> = self.consumers.pending().filter(|other| *other <= position).collect();
+        for position in done {
+            if let Some(done) = self.consumers.take(position) {
+                self.settled(done);
+            }
         }
-        for (key, slot) in released {
-            self.release(key, Some(slot));
-        }
-        self.unblock();
     }
 
     /// Sends again what this consumer has not acknowledged: all of it, or the positions named.
@@ -76,47 +57,34 @@ impl Subscription {
         let is_shared = self.is_shared();
         // Before its time has come the active consumer has nothing, and then it gets everything.
         let rewinds = self.is_in_charge(key) && self.due_ms().is_none();
-        let Some(place) = self.places.get(&key).copied() else { return };
-        let consumer = &mut self.consumers[place];
-        consumer.epoch = consumer.epoch.max(epoch);
-        match (is_shared, positions) {
-            (false, _) if rewinds => self.rewind(),
-            (false, _) => {}
-            (true, None) => {
-                let pending = std::mem::take(&mut consumer.pending);
-                self.unacked -= std::mem::take(&mut consumer.unacked);
-                for (position, pending) in pending {
-                    *self.redeliveries.entry(position).or_default() += 1;
-                    self.give_back(key, position, pending);
-                }
-            }
-            (true, Some(positions)) => {
-                for position in positions {
-                    // What it does not hold is acknowledged, or somebody else's.
-                    let consumer = &mut self.consumers[place];
-                    let Some(pending) = consumer.pending.remove(position) else { continue };
-                    consumer.unacked -= u64::from(pending.messages);
-                    self.unacked -= u64::from(pending.messages);
-                    *self.redeliveries.entry(*position).or_default() += 1;
-                    self.give_back(key, *position, pending);
-                }
-            }
+        if self.consumers.change(key, |consumer| consumer.epoch = consumer.epoch.max(epoch)).is_none() {
+            return;
         }
-        self.unblock();
+        if is_shared {
+            // What it does not hold is acknowledged, or somebody else's.
+            for (position, pending) in self.consumers.take_from(key, positions) {
+                *self.redeliveries.entry(position).or_default() += 1;
+                self.give_back(position, pending);
+            }
+            self.unblock(key);
+        } else if rewinds {
+            self.rewind();
+        }
     }
 
-    /// Lets go on who has got rid of half of its limit. True: somebody was blocked and no longer is.
-    pub(super) fn unblock(&mut self) -> bool {
+    /// Lets the subscription and this consumer go on if they have got rid of half of their limits. True: one of them was blocked
+    /// and no longer is.
+    pub(super) fn unblock(&mut self, key: u64) -> bool {
         let mut freed = false;
-        if self.blocked && self.unacked <= self.limits.unacked_per_subscription / 2 {
+        if self.blocked && self.consumers.unacked() <= self.limits.unacked_per_subscription / 2 {
             self.blocked = false;
             freed = true;
         }
-        for consumer in &mut self.consumers {
-            if consumer.blocked && consumer.unacked <= self.limits.unacked_per_consumer / 2 {
-                consumer.blocked = false;
-                freed = true;
-            }
+        let half = self.limits.unacked_per_consumer / 2;
+        if self.consumers.get(key).is_some_and(|consumer| consumer.blocked && consumer.unacked <= half) {
+            self.consumers.change(key, |consumer| consumer.blocked = false);
+            self.wake(key);
+            freed = true;
         }
         freed
     }

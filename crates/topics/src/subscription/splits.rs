@@ -1,6 +1,7 @@
 //! Halving: whoever comes takes the lower half of the largest range.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::selector::{Owned, Slot};
 
@@ -10,6 +11,10 @@ pub(super) struct Splits {
     end: u32,
     /// Last slot of a range to its consumer; the range begins behind the one before.
     ranges: BTreeMap<u32, u64>,
+    /// The other way round.
+    lasts: BTreeMap<u64, u32>,
+    /// Size and last slot of each range.
+    sizes: BTreeSet<(Reverse<u32>, u32)>,
 }
 
 /// Nothing is left to be halved.
@@ -20,7 +25,7 @@ pub(super) struct Exhausted {
 
 impl Splits {
     pub(super) fn new(end: u32) -> Self {
-        Self { end, ranges: BTreeMap::new() }
+        Self { end, ranges: BTreeMap::new(), lasts: BTreeMap::new(), sizes: BTreeSet::new() }
     }
 
     pub(super) fn check_add(&self) -> Result<(), Exhausted> {
@@ -32,20 +37,51 @@ impl Splits {
     pub(super) fn add(&mut self, consumer: u64) {
         let (first, last) = self.largest();
         let at = if self.ranges.is_empty() { self.end } else { last - (last - first) / 2 };
-        self.ranges.insert(at, consumer);
+        self.set(at, Some(consumer));
     }
 
     /// The range falls to the one above; the last one to the one below.
     pub(super) fn remove(&mut self, consumer: u64) {
-        let Some(last) = self.ranges.iter().find(|(_, owner)| **owner == consumer).map(|(last, _)| *last) else {
-            return;
-        };
-        self.ranges.remove(&last);
+        let Some(last) = self.lasts.remove(&consumer) else { return };
+        self.set(last, None);
         if last == self.end
-            && let Some((_, below)) = self.ranges.pop_last()
+            && let Some((&at, &below)) = self.ranges.last_key_value()
         {
-            self.ranges.insert(self.end, below);
+            self.set(at, None);
+            self.set(self.end, Some(below));
         }
+    }
+
+    /// Lets a range end there, or none. That changes the size of the one above, too.
+    fn set(&mut self, last: u32, consumer: Option<u64>) {
+        let below = self.below(last).unwrap_or(0);
+        let above = self.ranges.range(last + 1..).next().map(|(above, _)| *above);
+        let size = |below: u32, last: u32| (Reverse(last - below), last);
+        let apart = [Some(size(below, last)), above.map(|above| size(last, above))];
+        let joined = [above.map(|above| size(below, above)), None];
+        let (old, new) = match consumer {
+            Some(consumer) => {
+                self.ranges.insert(last, consumer);
+                self.lasts.insert(consumer, last);
+                (joined, apart)
+            }
+            None => {
+                self.ranges.remove(&last);
+                (apart, joined)
+            }
+        };
+        old.iter().flatten().for_each(|size| _ = self.sizes.remove(size));
+        self.sizes.extend(new.into_iter().flatten());
+    }
+
+    /// Where the range before ends.
+    fn below(&self, last: u32) -> Option<u32> {
+        self.ranges.range(..last).next_back().map(|(below, _)| *below)
+    }
+
+    pub(super) fn owned_by(&self, consumer: u64) -> Option<Owned> {
+        let last = *self.lasts.get(&consumer)?;
+        Some(Owned { first: self.below(last).map_or(0, |below| below + 1), last, consumer })
     }
 
     pub(super) fn select(&self, slot: Slot) -> Option<u64> {
@@ -64,15 +100,7 @@ impl Splits {
 
     /// The bounds of the largest range (the lowest of equals), the lower one not being part of it.
     fn largest(&self) -> (u32, u32) {
-        let mut largest = (0, 0);
-        let mut below = 0;
-        for last in self.ranges.keys() {
-            if last - below > largest.1 - largest.0 {
-                largest = (below, *last);
-            }
-            below = *last;
-        }
-        if self.ranges.is_empty() { (0, self.end) } else { largest }
+        self.sizes.first().map_or((0, self.end), |(Reverse(size), last)| (last - size, *last))
     }
 }
 
@@ -107,7 +135,9 @@ mod tests {
         check(&splits, "5:0-8192 3:8193-16384 2:16385-65536");
         splits.remove(3);
         check(&splits, "5:0-8192 2:8193-65536");
-        [2, 5].into_iter().for_each(|consumer| splits.remove(consumer));
+        [6, 7].into_iter().for_each(|consumer| splits.add(consumer));
+        check(&splits, "5:0-8192 7:8193-22528 6:22529-36864 2:36865-65536");
+        [2, 5, 6, 7].into_iter().for_each(|consumer| splits.remove(consumer));
         check(&splits, "");
         assert_eq!(splits.select(Slot::at_least_one(1)), None);
     }

@@ -10,6 +10,8 @@ use crate::consuming::HashRange;
 pub(super) struct Sticky {
     /// First slot of a range to its last one, and who declared it.
     ranges: BTreeMap<i32, (i32, u64)>,
+    /// By consumer: the first slots of its ranges.
+    firsts: BTreeMap<u64, Vec<i32>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -47,13 +49,18 @@ impl Sticky {
             // A consumer may declare a slot twice.
             match self.ranges.range_mut(..=first).next_back() {
                 Some((_, (end, _))) if *end >= first => *end = last.max(*end),
-                _ => drop(self.ranges.insert(first, (last, consumer))),
+                _ => {
+                    self.ranges.insert(first, (last, consumer));
+                    self.firsts.entry(consumer).or_default().push(first);
+                }
             }
         }
     }
 
     pub(super) fn remove(&mut self, consumer: u64) {
-        self.ranges.retain(|_, (_, owner)| *owner != consumer);
+        for first in self.firsts.remove(&consumer).unwrap_or_default() {
+            self.ranges.remove(&first);
+        }
     }
 
     /// Nobody: the keys of the slot wait.
@@ -70,14 +77,18 @@ impl Sticky {
 
     /// In order.
     pub(super) fn owned(&self) -> Vec<Owned> {
-        let slot = |number: i32| u32::try_from(number).unwrap_or(0);
-        let owned = |(first, (last, consumer)): (&i32, &(i32, u64))| Owned {
-            first: slot(*first),
-            last: slot(*last),
-            consumer: *consumer,
-        };
         self.ranges.iter().map(owned).collect()
     }
+
+    pub(super) fn owned_by(&self, consumer: u64) -> Vec<Owned> {
+        let firsts = self.firsts.get(&consumer).into_iter().flatten();
+        firsts.filter_map(|first| self.ranges.get_key_value(first)).map(owned).collect()
+    }
+}
+
+fn owned((first, (last, consumer)): (&i32, &(i32, u64))) -> Owned {
+    let slot = |number: i32| u32::try_from(number).unwrap_or(0);
+    Owned { first: slot(*first), last: slot(*last), consumer: *consumer }
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 mod by_key;
+mod crowds;
 mod takeover;
 
+use std::cell::Cell;
 use std::fmt::Write as _;
 
 use managed_ledger::CursorId;
@@ -8,6 +10,11 @@ use managed_ledger::CursorId;
 use super::*;
 use crate::consuming::{HashRange, KeySharedMode};
 use crate::outbound::{OutboundBudget, Outbox, Outgoing};
+
+thread_local! {
+    /// How often a consumer was asked whether it can take something.
+    pub(super) static LOOKS: Cell<usize> = const { Cell::new(0) };
+}
 
 /// Plays a subscription of entries that hold one message each.
 ///
@@ -75,8 +82,8 @@ impl Play {
             "+" => {
                 let (id, priority) = rest.split_once('p').unwrap_or((rest, "0"));
                 let key = number(id) as u64;
-                let slot = self.out.register(&self.outboxes[key as usize]);
-                let name = ["", "a", "b", "c"][key as usize];
+                let slot = self.out.register(&self.outboxes[key as usize % 4]);
+                let name = ["", "a", "b", "c"][key as usize % 4];
                 let consumer = Consumer::new(key, key, slot, name.into(), number(priority) as i32);
                 let first = (key as i32 - 1) * 20_000;
                 let ranges = match self.keys.mode {

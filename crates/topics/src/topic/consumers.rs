@@ -91,7 +91,7 @@ impl Topic {
 
     /// Nobody uses it with a type of its own, and nothing is in it.
     pub(super) fn is_idle(&self) -> bool {
-        let consumers = self.consuming.subscriptions.values().flat_map(|subscription| subscription.consumers());
+        let consumers = self.consuming.subscriptions.values().flat_map(|subscription| subscription.consumers().iter());
         self.publishing.producers.is_empty()
             && self.ledger.stats().bytes == 0
             && consumers.into_iter().all(|consumer| consumer.takes_any_schema)
@@ -118,7 +118,8 @@ impl Topic {
         if subscription.consumers().is_empty() {
             let mark_delete = self.ledger.mark_delete(subscription.cursor).unwrap_or(Position::EARLIEST);
             let sought = subscription.sought.take();
-            subscription.compacted = request.read_compacted.then(|| ReadsCompacted::new(&request, mark_delete, sought));
+            subscription.compacted =
+                request.read_compacted.then(|| Box::new(ReadsCompacted::new(&request, mark_delete, sought)));
         }
         let key = turn.key();
         let slot = turn.out.register(&request.outbox);
@@ -252,8 +253,8 @@ impl Topic {
     fn remove_consumer(&mut self, key: u64, turn: &mut Turn<'_>) {
         let Some(name) = self.consuming.consumers.remove(&key) else { return };
         let Some(subscription) = self.consuming.subscriptions.get_mut(&name) else { return };
-        if let Some(consumer) = subscription.leave(key, self.name.as_str(), turn.now.monotonic_ms, turn.out) {
-            turn.out.release(consumer.slot);
+        if let Some(slot) = subscription.leave(key, self.name.as_str(), turn.now.monotonic_ms, turn.out) {
+            turn.out.release(slot);
         }
         let due_ms = subscription.due_ms();
         self.call_at(due_ms);
@@ -270,19 +271,14 @@ impl Topic {
     /// The same, but even a non-durable subscription stays, for their return.
     pub(super) fn close_consumers(&mut self, name: &Arc<str>, comeback: Comeback, turn: &mut Turn<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        let closed: Vec<_> = subscription
-            .consumers()
-            .iter()
-            .map(|consumer| (consumer.key, consumer.slot, consumer.consumer_id))
-            .collect();
-        for (key, slot, consumer_id) in closed {
+        for &Consumer { key, slot, consumer_id, .. } in subscription.consumers().iter() {
             turn.out.push(slot, Outgoing::CloseConsumer { consumer_id, comeback });
             // Who asked for this is answered behind it, perhaps at once and on another thread.
             turn.out.say_now(slot);
-            subscription.leave(key, self.name.as_str(), turn.now.monotonic_ms, turn.out);
             self.consuming.consumers.remove(&key);
             turn.out.release(slot);
         }
+        subscription.leave_all();
         self.dirty = true;
     }
 

@@ -20,6 +20,9 @@ impl Topic {
         for subscription in self.consuming.subscriptions.values_mut() {
             let before = subscription.counters.messages_out;
             dispatch(subscription, &mut self.ledger, &mut self.followers, turn);
+            if subscription.reading.is_some() {
+                self.consuming.readers.entry(subscription.reader).or_insert_with(|| subscription.name.clone());
+            }
             if let TopicLog::Passing(passing) = &self.ledger {
                 let taken = subscription.counters.messages_out - before;
                 subscription.let_go(passing.messages().saturating_sub(taken));
@@ -43,9 +46,7 @@ impl Topic {
         result: Result<Vec<Entry>, ReadError>,
         turn: &mut Turn<'_>,
     ) {
-        let Some(subscription) =
-            self.consuming.subscriptions.values_mut().find(|subscription| subscription.reader == reader)
-        else {
+        let Some(subscription) = self.consuming.reader(reader) else {
             return;
         };
         // Anything else was asked for before a rewind.

@@ -1,15 +1,11 @@
 //! The end of a topic: nothing more is published, and consumers that have everything are told.
 
-use std::sync::Arc;
-
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::{CloseError, Position};
 
 use super::subscriptions::Waiting;
 use super::{State, Topic, Turn};
 use crate::mailbox::Reply;
-use crate::outbound::Outgoing;
-use crate::subscription::Subscription;
 
 impl Topic {
     /// Ends the topic for good, when everything sent before is stored. Answers with the last entry; idempotent.
@@ -58,24 +54,10 @@ impl Topic {
         if self.ledger.terminated().is_none() {
             return;
         }
-        let ended: Vec<Arc<str>> = self
-            .consuming
-            .subscriptions
-            .iter()
-            .filter(|(_, subscription)| self.ledger.backlog_entries(subscription.cursor) == 0)
-            .map(|(name, _)| name.clone())
-            .collect();
-        for name in ended {
-            if let Some(subscription) = self.consuming.subscriptions.get_mut(&name) {
-                tell_end(subscription, turn);
+        for subscription in self.consuming.subscriptions.values_mut() {
+            if self.ledger.backlog_entries(subscription.cursor) == 0 {
+                subscription.tell_end(turn.out);
             }
         }
-    }
-}
-
-fn tell_end(subscription: &mut Subscription, turn: &mut Turn<'_>) {
-    for consumer in subscription.consumers_mut().iter_mut().filter(|consumer| !consumer.told_end) {
-        consumer.told_end = true;
-        turn.out.push(consumer.slot, Outgoing::ReachedEnd { consumer_id: consumer.consumer_id });
     }
 }

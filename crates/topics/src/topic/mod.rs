@@ -52,7 +52,6 @@ use crate::chores::Chore;
 use crate::mailbox::{Mailbox, Reply, TopicRequest};
 use crate::moves::MoveEnd;
 use crate::outbound::{OutboundBudget, Outboxes};
-use crate::subscription::Subscription;
 
 pub(crate) use self::followers::compaction::ReadsCompacted;
 pub(crate) use self::followers::transactions::{place, position_of};
@@ -262,7 +261,10 @@ impl Topic {
     pub(crate) fn take_over_settings(&mut self, turn: &mut Turn<'_>) {
         self.set_quotas(&turn.env.config);
         let limits = self.limits(turn);
-        self.consuming.subscriptions.values_mut().for_each(|subscription| subscription.limits = limits);
+        self.consuming
+            .subscriptions
+            .values_mut()
+            .for_each(|subscription| self.dirty |= subscription.set_limits(limits));
         self.settle_deduplication(turn);
         self.settle_compaction(turn);
         self.set_rates(turn);
@@ -499,7 +501,7 @@ impl Topic {
 
     /// Asks for a call when the next message is due.
     fn call_for_delayed(&mut self, turn: &Turn<'_>) {
-        let next = self.consuming.subscriptions.values().filter_map(Subscription::delayed_due_ms).min();
+        let next = self.consuming.subscriptions.values().filter_map(|one| one.delayed_due_ms()).min();
         let wait_ms = next.map(|due_ms| due_ms.saturating_sub(turn.now.unix_ms));
         self.call_at(wait_ms.map(|wait_ms| turn.now.monotonic_ms + wait_ms));
     }

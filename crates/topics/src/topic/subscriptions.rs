@@ -111,13 +111,22 @@ const ABANDONED_MS: u64 = 5 * 60 * 1000;
 /// Everybody who reads from a topic.
 #[derive(Default)]
 pub(super) struct Consuming {
-    pub subscriptions: FxHashMap<Arc<str>, Subscription>,
+    pub subscriptions: FxHashMap<Arc<str>, Box<Subscription>>,
+    /// Names of those that have had to wait for a read, by their numbers as readers.
+    pub readers: FxHashMap<u64, Arc<str>>,
     /// Consumer key to the name of its subscription.
     pub consumers: FxHashMap<u64, Arc<str>>,
     /// Durable subscriptions being created, and who wants to join them.
     pub creating: FxHashMap<Arc<str>, Vec<Joining>>,
     /// Consumers that came while their subscription was being moved.
     pub returning: FxHashMap<Arc<str>, Vec<Joining>>,
+}
+
+impl Consuming {
+    /// For whom a read was begun.
+    pub(super) fn reader(&mut self, reader: u64) -> Option<&mut Subscription> {
+        self.subscriptions.get_mut(self.readers.get(&reader)?).map(Box::as_mut)
+    }
 }
 
 impl Topic {
@@ -135,8 +144,8 @@ impl Topic {
             Subscription::new(self.key, self.partition, name.clone(), cursor, reader, durable, limits);
         subscription.properties = properties;
         subscription.shown_as = self.ledger.shown_as();
-        self.consuming.subscriptions.insert(name, subscription);
-        self.set_dispatch_rates(turn);
+        self.consuming.subscriptions.insert(name.clone(), Box::new(subscription));
+        self.set_dispatch_rates_of(Some(&name), turn);
     }
 
     pub(super) fn limits(&self, turn: &Turn<'_>) -> DispatchLimits {
@@ -354,6 +363,7 @@ impl Topic {
     pub(super) fn remove_subscription(&mut self, name: &Arc<str>) {
         if let Some(gone) = self.consuming.subscriptions.remove(name) {
             self.ledger.forget_reader(gone.reader);
+            self.consuming.readers.remove(&gone.reader);
             self.measures.counters.messages_out_before += gone.counters.messages_out;
             self.measures.counters.bytes_out_before += gone.counters.bytes_out;
         }

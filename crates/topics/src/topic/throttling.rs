@@ -13,6 +13,7 @@ use policies::{DispatchRate, Effective};
 use super::{Topic, Turn};
 use crate::consuming::NewConsumer;
 use crate::outbound::Outgoing;
+use crate::subscription::Subscription;
 
 /// What a topic under limits keeps.
 pub(super) struct Throttling {
@@ -135,8 +136,13 @@ impl Topic {
         self.set_dispatch_rates(turn);
     }
 
-    /// The same for subscriptions alone: there is another, or what is published has changed.
+    /// The same for subscriptions alone: what is published has changed.
     pub(super) fn set_dispatch_rates(&mut self, turn: &mut Turn<'_>) {
+        self.set_dispatch_rates_of(None, turn);
+    }
+
+    /// Of one subscription, or of all.
+    pub(super) fn set_dispatch_rates_of(&mut self, only: Option<&str>, turn: &mut Turn<'_>) {
         // What is not kept cannot wait.
         let Some(throttling) = self.throttling.as_ref().filter(|_| self.ledger.managed().is_some()) else { return };
         let now = turn.time();
@@ -147,9 +153,14 @@ impl Topic {
         let shared = [&turn.env.limits.dispatch, &self.group.dispatch].into_iter().flatten();
         let shared: Vec<Arc<Limit>> =
             shared.chain(rates.is_limited().then_some(&throttling.dispatch)).cloned().collect();
-        for (name, subscription) in &mut self.consuming.subscriptions {
-            let own = DispatchRates::of_subscription(name, &self.policies, &turn.env.config).with((messages, bytes));
+        let set = |subscription: &mut Box<Subscription>| {
+            let own = DispatchRates::of_subscription(&subscription.name, &self.policies, &turn.env.config)
+                .with((messages, bytes));
             subscription.set_rates(now, own, &shared);
+        };
+        match only {
+            Some(name) => self.consuming.subscriptions.get_mut(name).into_iter().for_each(set),
+            None => self.consuming.subscriptions.values_mut().for_each(set),
         }
         self.dirty = true;
     }

@@ -121,8 +121,7 @@ impl Topic {
         result: Result<Portion, CompactedError>,
         turn: &mut Turn<'_>,
     ) {
-        let mut subscriptions = self.consuming.subscriptions.values_mut();
-        let Some(subscription) = subscriptions.find(|subscription| subscription.reader == reader) else { return };
+        let Some(subscription) = self.consuming.reader(reader) else { return };
         // Anything else was asked for before a rewind.
         if subscription.reading != Some((from, ReadKind::Next)) {
             return;
