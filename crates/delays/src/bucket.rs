@@ -1,0 +1,78 @@
+//! A sealed bucket, and how far it has been handed out.
+
+use std::collections::VecDeque;
+
+use bookkeeper_proto::LedgerId;
+use bytes::Bytes;
+use managed_ledger::Position;
+
+use crate::format::Summary;
+use crate::{Cursor, Delay};
+
+pub(crate) struct Bucket {
+    pub summary: Summary,
+    pub home: Home,
+    /// What is left of the segment before `next_segment`.
+    loaded: VecDeque<Delay>,
+    next_segment: usize,
+    /// So many segments, and so many chunks of positions, are known to be acknowledged.
+    acked_segments: usize,
+    acked_chunks: usize,
+}
+
+pub(crate) enum Home {
+    /// The entries of a ledger that is not written yet.
+    Memory(Vec<Bytes>),
+    Ledger(LedgerId),
+}
+
+impl Bucket {
+    pub(crate) fn new(summary: Summary, home: Home) -> Self {
+        Self { summary, home, loaded: VecDeque::new(), next_segment: 0, acked_segments: 0, acked_chunks: 0 }
+    }
+
+    /// Delays not handed out.
+    pub(crate) fn left(&self) -> usize {
+        self.loaded.len() + self.summary.entries_from(self.next_segment)
+    }
+
+    /// Time and position of the next one. Before its segment is loaded the position may be too low.
+    pub(crate) fn head(&self) -> Option<(u64, Position)> {
+        match self.loaded.front() {
+            Some(delay) => Some((delay.at_ms, delay.position)),
+            None => Some((*self.summary.begins_ms.get(self.next_segment)?, self.summary.first)),
+        }
+    }
+
+    /// The segment without which it cannot go on.
+    pub(crate) fn lacks(&self) -> Option<usize> {
+        (self.loaded.is_empty() && self.left() > 0).then_some(self.next_segment)
+    }
+
+    /// Takes the segment that it [lacks](Self::lacks).
+    pub(crate) fn load(&mut self, mut delays: Vec<Delay>, cursor: &impl Cursor) {
+        delays.retain(|delay| !cursor.is_acked(delay.position));
+        if delays.is_empty() && self.acked_segments == self.next_segment {
+            self.acked_segments += 1;
+        }
+        delays.shrink_to_fit();
+        self.loaded = delays.into();
+        self.next_segment += 1;
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<Delay> {
+        let delay = self.loaded.pop_front();
+        if self.loaded.is_empty() {
+            self.loaded.shrink_to_fit();
+        }
+        delay
+    }
+
+    pub(crate) fn rewind(&mut self) {
+        (self.loaded, self.next_segment) = (VecDeque::new(), self.acked_segments);
+    }
+
+    pub(crate) fn is_acked(&mut self, cursor: &impl Cursor) -> bool {
+        self.summary.positions.are_acked(&mut self.acked_chunks, cursor)
+    }
+}

@@ -1,0 +1,178 @@
+//! A bucket as the entries of a ledger: its segments in the order of time, then its summary. A ledger that does not end with a
+//! summary was not written to its end.
+//!
+//! | entry | bytes; numbers are varints of protobuf |
+//! |---|---|
+//! | segment | `HDs`, version 1; for each delay: time less the one before, ledger, entry, and 4 bytes of key hash (big-endian) |
+//! | summary | `HDb`, version 1; delays in a full segment; number of segments; for each its first time less the one before; for each run of neighbouring positions: ledger less the one before, first entry less the end of the run before in that ledger, length |
+//!
+//! The cursor names its ledgers in the property [`PROPERTY`]: their ids in decimal, with commas between.
+
+use std::collections::BTreeSet;
+
+use bookkeeper_proto::LedgerId;
+use bytes::Bytes;
+use managed_ledger::Position;
+use prost::encoding::{decode_varint, encode_varint};
+
+use crate::Delay;
+use crate::positions::{Positions, has_bit};
+
+/// The original keeps what has this prefix when users replace the properties of a subscription.
+pub const PROPERTY: &str = "#pulsar.internal.hulse.delays";
+
+/// Delays in one bucket.
+pub const MAX_ENTRIES: usize = 200_000;
+
+const SEGMENT: &[u8] = b"HDs";
+const SUMMARY: &[u8] = b"HDb";
+const VERSION: u8 = 1;
+
+/// Of ids of entries: there is room to count on.
+const MAX_ENTRY_ID: u64 = 1 << 62;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FormatError {
+    #[error("the index of delayed messages has format {0}, and only {VERSION} is known")]
+    Version(u8),
+    #[error("the bytes are no part of an index of delayed messages")]
+    Malformed,
+}
+
+/// What stays in memory of a bucket. Invariant: it has an entry, and as many segments as its entries need.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Summary {
+    pub(crate) positions: Positions,
+    pub(crate) first: Position,
+    pub(crate) last: Position,
+    /// The first time of each segment.
+    pub(crate) begins_ms: Vec<u64>,
+    pub(crate) segment_entries: usize,
+    entries: usize,
+}
+
+/// The entries of a bucket. `delays`: in order, 1 to [`MAX_ENTRIES`], no position twice.
+pub fn write(delays: &[Delay], segment_entries: usize) -> Vec<Bytes> {
+    let mut summary = [SUMMARY, &[VERSION]].concat();
+    let mut put = |number: u64| encode_varint(number, &mut summary);
+    let segments = delays.chunks(segment_entries);
+    put(segment_entries as u64);
+    put(segments.len() as u64);
+    let mut before_ms = 0;
+    for segment in segments.clone() {
+        put(segment[0].at_ms - std::mem::replace(&mut before_ms, segment[0].at_ms));
+    }
+    let mut positions: Vec<Position> = delays.iter().map(|delay| delay.position).collect();
+    positions.sort_unstable();
+    let mut end = Position::new(0, 0);
+    for run in positions.chunk_by(|a, b| a.next_entry() == *b) {
+        let Position { ledger, entry } = run[0];
+        put((ledger.0 - end.ledger.0) as u64);
+        put((entry.0 - if ledger == end.ledger { end.entry.0 } else { 0 }) as u64);
+        put(run.len() as u64);
+        end = run[run.len() - 1].next_entry();
+    }
+    segments.map(write_segment).chain([summary.into()]).collect()
+}
+
+fn write_segment(delays: &[Delay]) -> Bytes {
+    let (mut bytes, mut before_ms) = ([SEGMENT, &[VERSION]].concat(), 0);
+    for &Delay { at_ms, position, key_hash } in delays {
+        for number in [at_ms - before_ms, position.ledger.0 as u64, position.entry.0 as u64] {
+            encode_varint(number, &mut bytes);
+        }
+        bytes.extend(key_hash.to_be_bytes());
+        before_ms = at_ms;
+    }
+    bytes.into()
+}
+
+pub fn read_segment(bytes: &[u8]) -> Result<Vec<Delay>, FormatError> {
+    let mut rest = body(bytes, SEGMENT)?;
+    let (mut delays, mut at_ms) = (Vec::new(), 0);
+    while !rest.is_empty() {
+        at_ms += number(&mut rest, u64::MAX - at_ms)?;
+        let position =
+            Position::new(number(&mut rest, i64::MAX as u64)? as i64, number(&mut rest, MAX_ENTRY_ID)? as i64);
+        let (hash, behind) = rest.split_first_chunk().ok_or(FormatError::Malformed)?;
+        delays.push(Delay { at_ms, position, key_hash: u32::from_be_bytes(*hash) });
+        rest = behind;
+    }
+    Ok(delays)
+}
+
+impl Summary {
+    pub fn read(bytes: &[u8]) -> Result<Self, FormatError> {
+        let rest = &mut body(bytes, SUMMARY)?;
+        let segment_entries = number(rest, MAX_ENTRIES as u64)? as usize;
+        let (mut begins_ms, mut at_ms) = (Vec::new(), 0);
+        for _ in 0..number(rest, MAX_ENTRIES as u64)? {
+            at_ms += number(rest, u64::MAX - at_ms)?;
+            begins_ms.push(at_ms);
+        }
+        let (mut positions, mut first, mut entries) = (Positions::default(), Position::LATEST, 0);
+        let (mut ledger, mut end) = (0, 0);
+        while !rest.is_empty() {
+            let further = number(rest, (i64::MAX - ledger) as u64)? as i64;
+            ledger += further;
+            let before = if further == 0 { end } else { 0 };
+            let start = before + number(rest, MAX_ENTRY_ID.saturating_sub(before as u64))? as i64;
+            let count = number(rest, (MAX_ENTRIES - entries) as u64)?;
+            if count == 0 {
+                return Err(FormatError::Malformed);
+            }
+            end = start + count as i64;
+            entries += count as usize;
+            first = first.min(Position::new(ledger, start));
+            positions.push(ledger, start, end);
+        }
+        if entries == 0 || segment_entries == 0 || begins_ms.len() != entries.div_ceil(segment_entries) {
+            return Err(FormatError::Malformed);
+        }
+        Ok(Self { positions, first, last: Position::new(ledger, end - 1), begins_ms, segment_entries, entries })
+    }
+
+    pub fn entries(&self) -> usize {
+        self.entries
+    }
+
+    pub fn covers(&self, position: Position) -> bool {
+        has_bit(self.positions.word(position), position)
+    }
+
+    /// Whether these can be the segment of that index.
+    pub fn agrees_with(&self, segment: usize, delays: &[Delay]) -> bool {
+        delays.len() == self.entries_from(segment).min(self.segment_entries)
+            && delays.first().map(|first| &first.at_ms) == self.begins_ms.get(segment)
+            && delays.is_sorted_by(|a, b| a < b)
+            && delays.iter().all(|delay| self.covers(delay.position))
+    }
+
+    /// In that segment and those behind it.
+    pub(crate) fn entries_from(&self, segment: usize) -> usize {
+        self.entries.saturating_sub(segment * self.segment_entries)
+    }
+}
+
+/// The value of [`PROPERTY`]; `None`: there is none.
+pub fn write_names(ledgers: &BTreeSet<LedgerId>) -> Option<String> {
+    let names: Vec<String> = ledgers.iter().map(|ledger| ledger.0.to_string()).collect();
+    (!names.is_empty()).then(|| names.join(","))
+}
+
+/// What is no id is left out.
+pub fn read_names(value: &str) -> BTreeSet<LedgerId> {
+    value.split(',').filter_map(|name| name.parse().ok()).filter(|id| *id >= 0).map(LedgerId).collect()
+}
+
+fn body<'a>(bytes: &'a [u8], magic: &[u8]) -> Result<&'a [u8], FormatError> {
+    match bytes.strip_prefix(magic) {
+        Some([VERSION, body @ ..]) => Ok(body),
+        Some([version, ..]) => Err(FormatError::Version(*version)),
+        Some([]) | None => Err(FormatError::Malformed),
+    }
+}
+
+fn number(rest: &mut &[u8], most: u64) -> Result<u64, FormatError> {
+    decode_varint(rest).ok().filter(|number| *number <= most).ok_or(FormatError::Malformed)
+}
