@@ -181,6 +181,8 @@ pub struct BrokerConfig {
     /// `delayedDeliveryEnabled`, with `delayedDeliveryTickTimeMillis` and `isDelayedDeliveryDeliverAtTimeStrict`; `None`:
     /// messages are delivered whatever their time.
     pub delayed_delivery: Option<DelayLimits>,
+    /// `delayedDeliveryMinIndexCountPerBucket`
+    pub delay_bucket_entries: usize,
     /// `delayedDeliveryMaxDelayInMillis`
     pub max_delivery_delay: Option<Duration>,
     /// `activeConsumerFailoverDelayTimeMillis`
@@ -350,6 +352,7 @@ impl Default for BrokerConfig {
             dispatcher_max_read_bytes: 5 << 20,
             dispatcher_max_round_robin_entries: 20,
             delayed_delivery: Some(DelayLimits { early_ms: 1000, tick_ms: 1000 }),
+            delay_bucket_entries: 50_000,
             max_delivery_delay: None,
             active_consumer_failover_delay: Duration::from_secs(1),
             active_consumer_failover_by_hash: false,

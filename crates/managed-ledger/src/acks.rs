@@ -62,6 +62,17 @@ impl Acks {
                 && self.acked.get(&position.ledger).is_some_and(|set| set.contains(position.entry.0))
     }
 
+    /// Of the 64 entries among which this one is, from a multiple of 64 on, those that are acknowledged, as bits.
+    pub(crate) fn word(&self, position: Position) -> u64 {
+        let first = Position::new(position.ledger.0, position.entry.0 & !63);
+        let passed = match self.mark_delete {
+            mark if mark < first => 0,
+            mark if mark.ledger > first.ledger => u64::MAX,
+            mark => u64::MAX >> (63 - (mark.entry.0 - first.entry.0).min(63)),
+        };
+        passed | self.acked.get(&first.ledger).map_or(0, |set| set.word(first.entry.0))
+    }
+
     pub(crate) fn remaining(&self, position: Position) -> Option<&[i64]> {
         self.partial.get(&position).map(Vec::as_slice)
     }
@@ -321,5 +332,22 @@ impl Acks {
             }
         }
         self.restore(LedgerId(upper.ledger_id), 0, upper.entry_id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_say_the_same_as_single_looks() {
+        for mark in [-1, 0, 62, 63, 64, 130] {
+            let mut acks = Acks::new(Position::new(2, mark));
+            acks.restore(LedgerId(2), 140, 2100);
+            acks.restore(LedgerId(3), 63, 64);
+            for at in (1..=3).flat_map(|ledger| (0..2200).map(move |entry| Position::new(ledger, entry))) {
+                assert_eq!(acks.word(at) >> (at.entry.0 % 64) & 1 == 1, acks.contains(at), "{at} behind {mark}");
+            }
+        }
     }
 }

@@ -1,9 +1,10 @@
 //! What a topic has done for it at the side, because it takes long: the shard runs it and brings back what came of it.
 //!
-//! All of it is about the ledger that compaction makes of a topic: [`compacting`] writes it, [`compacted`] reads it.
+//! [`compacting`] writes the ledger that compaction makes of a topic, [`compacted`] reads it. [`delayed`] serves delayed messages.
 
 pub(crate) mod compacted;
 pub(crate) mod compacting;
+pub(crate) mod delayed;
 
 use bookkeeper_proto::LedgerId;
 use ledger::{LedgerError, Ledgers};
@@ -11,8 +12,10 @@ use managed_ledger::Position;
 
 use self::compacted::{Compacted, CompactedError, Portion, ReadCompacted};
 use self::compacting::{CompactingError, CompactionJob};
+use self::delayed::{DelayChore, DelayDone};
 
 pub(crate) enum Chore {
+    Delays(Box<DelayChore>),
     /// Finds an id for a ledger, so that it can be written down before there is such a ledger.
     DrawId,
     /// Takes long, and a thread of its own.
@@ -30,6 +33,7 @@ pub(crate) enum Chore {
 
 /// What came of an [`Chore`].
 pub(crate) enum ChoreDone {
+    Delays(Box<DelayDone>),
     IdDrawn(Result<LedgerId, LedgerError>),
     Compacted(Result<(Compacted, u64), CompactingError>),
     Opened { ledger: LedgerId, result: Result<Compacted, CompactedError> },
@@ -40,6 +44,7 @@ pub(crate) enum ChoreDone {
 impl Chore {
     pub(crate) async fn run(self, ledgers: &Ledgers) -> ChoreDone {
         match self {
+            Chore::Delays(chore) => ChoreDone::Delays(Box::new(chore.run(ledgers).await)),
             Chore::DrawId => ChoreDone::IdDrawn(ledgers.draw_id().await),
             Chore::Compact(job) => ChoreDone::Compacted(job.run(ledgers).await),
             Chore::Open { ledger, mark_delete } => {

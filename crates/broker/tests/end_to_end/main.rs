@@ -6,6 +6,7 @@ mod bookie;
 mod compaction;
 mod damage;
 mod deduplication;
+mod delay_index;
 mod delayed;
 mod failover;
 mod idleness;

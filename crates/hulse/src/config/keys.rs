@@ -274,6 +274,7 @@ keys! {
     "delayedDeliveryEnabled" delayed_delivery_enabled: bool = "true", "", "messages with a time are kept from shared and key_shared consumers until then";
     "delayedDeliveryTickTimeMillis" delayed_delivery_tick_time_millis: AtLeastOne = "1000", "ms", "how exact that is";
     "delayedDeliveryMaxDelayInMillis" max_delivery_delay_ms: i64 = "0", "ms", "messages with a longer delay are refused; 0: no limit";
+    "delayedDeliveryMinIndexCountPerBucket" delay_bucket_entries: AtLeastOne = "50000", "entries", "with so many delayed messages in memory a subscription writes their times into a ledger; more than 100000 count as 100000";
     "isDelayedDeliveryDeliverAtTimeStrict" is_delayed_delivery_deliver_at_time_strict: bool = "false", "", "never before the time, instead of up to a tick before";
     "activeConsumerFailoverDelayTimeMillis" active_consumer_failover_delay_time_millis: u32 = "1000", "ms", "how long a failover subscription waits for late acknowledgements before another consumer is active";
     "activeConsumerFailoverConsistentHashing" active_consumer_failover_consistent_hashing: bool = "false", "", "failover subscriptions of partitions choose the active consumer by hash, too";

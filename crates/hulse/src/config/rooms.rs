@@ -67,6 +67,7 @@ pub(crate) fn broker_config(keys: &Serving, budget: &Budget) -> BrokerConfig {
             .ok()
             .filter(|ms| *ms > 0)
             .map(Duration::from_millis),
+        delay_bucket_entries: keys.delay_bucket_entries.0 as usize,
         delayed_delivery: keys.delayed_delivery_enabled.then(|| {
             let tick_ms = u64::from(keys.delayed_delivery_tick_time_millis.0);
             let early_ms = if keys.is_delayed_delivery_deliver_at_time_strict { 0 } else { tick_ms };

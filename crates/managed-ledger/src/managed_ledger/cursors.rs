@@ -309,6 +309,12 @@ impl ManagedLedger {
         self.cursors.get(&id).is_none_or(|slot| slot.cursor.acks.contains(position))
     }
 
+    /// The same as bits, of the 64 entries among which this one is, from a multiple of 64 on.
+    #[must_use]
+    pub fn acked_word(&self, id: CursorId, position: Position) -> u64 {
+        self.cursors.get(&id).map_or(u64::MAX, |slot| slot.cursor.acks.word(position))
+    }
+
     /// Of a partly acknowledged batch, the bits of the messages that remain.
     #[must_use]
     pub fn ack_set(&self, id: CursorId, position: Position) -> Option<&[i64]> {

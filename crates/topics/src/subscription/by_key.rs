@@ -6,6 +6,7 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::Position;
 
 use super::consumer::Pending;
+use super::delayed::PORTION;
 use super::keyed::{Keyed, Receiver};
 use super::selector::{AssignError, Selector, Slot};
 use super::splits::Exhausted;
@@ -195,7 +196,7 @@ impl Subscription {
     }
 
     /// Whether what waits of the slot is for a consumer that can take it.
-    fn is_taken(&self, slot: Slot, out: &mut Outboxes) -> bool {
+    pub(super) fn is_taken(&self, slot: Slot, out: &mut Outboxes) -> bool {
         let consumer = self.replay.offered_to(slot).and_then(|key| self.consumers.get(key));
         consumer.is_some_and(|consumer| consumer.is_able(0, self.topic, out))
     }
@@ -221,6 +222,13 @@ impl Subscription {
         self.replay.len() - self.replay.unclaimed().min(MAX_UNCLAIMED)
     }
 
+    /// Somebody could take more, but nothing of what waits; and that is not too much yet.
+    pub(super) fn lacks_other_keys(&mut self, out: &mut Outboxes) -> bool {
+        self.passed_over() < self.look_ahead().saturating_add(PORTION)
+            && self.consumers.permits(1, 0, self.topic, out) > 0
+            && self.first_to_take(out).is_none()
+    }
+
     /// Entries that wait go before new ones, and those that have to wait longer are not read.
     pub(super) fn wish_for_keys(&mut self, out: &mut Outboxes) -> Option<Wish> {
         let most = self.consumers.permits(self.limits.read_entries, 0, self.topic, out);
@@ -240,7 +248,7 @@ impl Subscription {
             let entries = (last.entry.0 - from.entry.0) as usize + 1;
             return Some(Wish { kind: ReadKind::Replay, from, entries });
         }
-        if self.failed_next.waits || self.delayed.is_full() {
+        if self.failed_next.waits || self.waits_for_index() {
             return None;
         }
         let room = self.look_ahead().saturating_sub(self.passed_over());

@@ -34,7 +34,6 @@ use rustc_hash::FxHashMap;
 
 use self::chunks::Chunks;
 use self::consumers::{Consumers, Order};
-use self::delayed::Delayed;
 use self::failover::Failover;
 use self::keyed::Keyed;
 use self::on_demand::OnDemand;
@@ -48,6 +47,7 @@ use crate::topic::{DropRate, Holds, Rates, ReadsCompacted, Use};
 
 pub(crate) use self::by_key::KeyShares;
 pub(crate) use self::consumer::Consumer;
+pub(crate) use self::delayed::Delayed;
 
 /// Settings of a dispatcher; policies may change them.
 #[derive(Clone, Copy, Debug)]
@@ -121,7 +121,7 @@ pub(crate) struct Deliverable {
     pub messages: u32,
     /// The messages of a batch not acknowledged, unless all are.
     pub ack_set: Option<Box<[i64]>>,
-    /// Murmur3 of the key, where [`Subscription::needs_keys`].
+    /// Murmur3 of the key, where [`Subscription::needs_keys`] or the entry has a time.
     pub key_hash: u32,
     pub chunk: Option<Chunk>,
     /// Not before that time, in Unix milliseconds.
@@ -144,7 +144,7 @@ pub(crate) enum ReadKind {
     Replay,
 }
 
-/// Invariants: a position is held by one consumer, in `replay` or in `delayed`, but never in two of them. Consumers are in
+/// Invariants: a position is held by one consumer, in `replay` or in `delays`, but never in two of them. Consumers are in
 /// the order of their priority. Exclusive: at most one consumer; exclusive and failover: nothing is held, and in `replay` only
 /// what an aborted transaction held.
 pub(crate) struct Subscription {
@@ -199,7 +199,8 @@ pub(crate) struct Subscription {
     consumers: OnDemand<Consumers>,
     read_position: Position,
     replay: OnDemand<Replay>,
-    delayed: Delayed,
+    /// `None`: it knows of no delayed message.
+    pub delays: Option<Box<Delayed>>,
     /// Shared only.
     chunks: Chunks,
     redeliveries: FxHashMap<Position, u32>,
@@ -284,7 +285,7 @@ impl Subscription {
             consumers: OnDemand::default(),
             read_position: Position::EARLIEST,
             replay: OnDemand::default(),
-            delayed: Delayed::default(),
+            delays: None,
             chunks: Chunks::default(),
             redeliveries: FxHashMap::default(),
             blocked: false,
@@ -461,7 +462,7 @@ impl Subscription {
     /// True: dispatch may be possible again.
     pub(crate) fn set_limits(&mut self, limits: DispatchLimits) -> bool {
         self.limits = limits;
-        let mut freed = false;
+        let mut freed = self.delays.is_some();
         for key in self.consumers.keys().to_vec() {
             freed |= self.unblock(key);
         }
@@ -473,7 +474,9 @@ impl Subscription {
         // The managed ledger skips what is acknowledged.
         self.read_position = Position::EARLIEST;
         self.replay.clear();
-        self.delayed.clear();
+        if let Some(delayed) = &mut self.delays {
+            delayed.rewind();
+        }
         self.withheld.clear();
         if let Some(Mode::KeyShared(keyed)) = &mut self.mode {
             keyed.forget_all();

@@ -32,7 +32,7 @@ impl Subscription {
         }
         let Some(first) = self.replay.first().filter(|_| !self.failed_replay.waits) else {
             let next = Wish { kind: ReadKind::Next, from: self.read_position, entries };
-            return (!self.failed_next.waits && !self.delayed.is_full()).then_some(next);
+            return (!self.failed_next.waits && !self.waits_for_index()).then_some(next);
         };
         // Neighbours are read together; a hole ends the read.
         let mut expected = first;

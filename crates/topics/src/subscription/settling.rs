@@ -11,17 +11,15 @@ impl Subscription {
     pub(crate) fn acked(&mut self, key: u64, position: Position, remaining: u32, now_ms: u64) -> bool {
         self.counters.last_acked_ms = now_ms;
         self.consumers.change(key, |consumer| consumer.counters.last_acked_ms = now_ms);
-        if remaining == 0 {
-            self.replay.remove(position);
-            if !self.redeliveries.is_empty() {
-                self.redeliveries.remove(&position);
-            }
+        let was_waiting = remaining == 0 && self.replay.remove(position);
+        if remaining == 0 && !self.redeliveries.is_empty() {
+            self.redeliveries.remove(&position);
         }
         if remaining > 0 {
             return self.held_but(position, remaining);
         }
         // Somebody may acknowledge what another got.
-        let Some(done) = self.consumers.take(position) else { return false };
+        let Some(done) = self.consumers.take(position) else { return was_waiting };
         self.count_acks(done.consumer, u64::from(done.messages));
         self.settled(done)
     }
@@ -36,6 +34,9 @@ impl Subscription {
     pub(crate) fn acked_up_to(&mut self, position: Position, now_ms: u64) {
         self.counters.last_acked_ms = now_ms;
         self.forget_through(position);
+        if let Some(delayed) = &mut self.delays {
+            delayed.index.acked_up_to(position);
+        }
     }
 
     /// Nothing up to and including `position` is waited for or sent again.

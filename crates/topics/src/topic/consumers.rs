@@ -6,6 +6,7 @@ use std::time::Duration;
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position, ReadError};
 
+use super::delayed::of_users;
 use super::looks::{Find, read_error};
 use super::subscriptions::{Joining, Waiting, cursor_error, refused};
 use super::{ReadsCompacted, Topic, Turn, answer, is_reserved};
@@ -37,7 +38,7 @@ impl Topic {
             initial: self.start_of(&request),
             durable: request.durable && self.ledger.managed().is_some(),
             properties: Vec::new(),
-            cursor_properties: request.subscription_properties.clone().into_iter().collect(),
+            cursor_properties: of_users(request.subscription_properties.clone()).into_iter().collect(),
         };
         self.create_for(new, Joining::Consumer { request, reply }, turn);
     }
@@ -188,6 +189,7 @@ impl Topic {
             }
         };
         subscription.resetting = true;
+        subscription.discard_delays();
         let cursor = subscription.cursor;
         self.close_consumers(&name, Comeback::AtOnce, turn);
         let token = self.token(Waiting::Join { request, reply });

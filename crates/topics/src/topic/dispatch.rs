@@ -5,11 +5,14 @@ use std::borrow::Cow;
 use ledger::Chain;
 use managed_ledger::{Ack, Entry, Position, Read, ReadError, ReadLimit};
 
+use super::delayed::Acked;
 use super::followers::Followers;
 use super::followers::compaction::{Compaction, Source};
 use super::followers::transactions::{Fate, Transactions, fate};
 use super::pending_acks::Free;
 use super::{Topic, TopicLog, Turn};
+use crate::chores::Chore;
+use crate::chores::delayed::DelayChore;
 use crate::subscription::{Deliverable, ReadKind, Subscription};
 
 impl Topic {
@@ -17,9 +20,19 @@ impl Topic {
     pub(crate) fn dispatch(&mut self, turn: &mut Turn<'_>) {
         self.dirty = false;
         self.read_transactions(turn);
+        let mut indexed = Vec::new();
         for subscription in self.consuming.subscriptions.values_mut() {
             let before = subscription.counters.messages_out;
+            if subscription.delays.is_some() {
+                subscription.discard_unwanted_delays();
+                step_over_delayed(subscription, &self.ledger);
+                subscription.release_due(turn.now.unix_ms, &Acked(&self.ledger, subscription.cursor), turn.out);
+            }
             dispatch(subscription, &mut self.ledger, &mut self.followers, turn);
+            if subscription.delays.is_some() {
+                subscription.plan_release(turn.out);
+                indexed.push(subscription.name.clone());
+            }
             if subscription.reading.is_some() {
                 self.consuming.readers.entry(subscription.reader).or_insert_with(|| subscription.name.clone());
             }
@@ -31,6 +44,7 @@ impl Topic {
         if let TopicLog::Passing(passing) = &mut self.ledger {
             passing.let_go();
         }
+        indexed.iter().for_each(|name| self.serve_index(name, turn));
         // Somebody may have come upon a transaction.
         self.read_transactions(turn);
         self.call_for_delayed(turn);
@@ -113,17 +127,27 @@ fn dispatch(subscription: &mut Subscription, ledger: &mut TopicLog, followers: &
         {
             return;
         }
-        let from = match wish.kind {
-            ReadKind::Next => ledger.next_unacked(subscription.cursor, wish.from),
-            ReadKind::Replay => wish.from,
+        let (from, scattered) = match wish.kind {
+            ReadKind::Next => (ledger.next_unacked(subscription.cursor, wish.from), None),
+            ReadKind::Replay => (wish.from, subscription.scattered(wish.from, turn.out)),
         };
-        let mut limit = ReadLimit { max_entries: wish.entries, max_bytes };
+        let mut limit = ReadLimit { max_entries: scattered.as_ref().map_or(wish.entries, Vec::len), max_bytes };
         if let Some(throttle) = &subscription.throttle {
             limit = throttle.worth_reading(turn.time(), limit);
         }
+        if let Some(mut positions) = scattered {
+            positions.truncate(limit.max_entries);
+            let gather = DelayChore::Gather { reader: subscription.reader, positions, max_bytes: limit.max_bytes };
+            turn.chores.push(Chore::Delays(Box::new(gather)));
+            subscription.reading = Some((from, ReadKind::Replay));
+            return;
+        }
         match ledger.read(subscription.reader, from, limit, turn.effects) {
             Read::Ready(entries) => {
-                if !deliver(subscription, ledger, &mut followers.transactions, wish.kind, from, entries, turn) {
+                let goes_on =
+                    deliver(subscription, ledger, &mut followers.transactions, wish.kind, from, entries, turn);
+                step_over_delayed(subscription, ledger);
+                if !goes_on {
                     return;
                 }
             }
@@ -137,6 +161,12 @@ fn dispatch(subscription: &mut Subscription, ledger: &mut TopicLog, followers: &
                 ReadKind::Replay => subscription.forget_replay(from, Position::LATEST),
             },
         }
+    }
+}
+
+fn step_over_delayed(subscription: &mut Subscription, ledger: &TopicLog) {
+    if subscription.delays.is_some() {
+        subscription.step_over_delayed(ledger.last_confirmed(), &Acked(ledger, subscription.cursor));
     }
 }
 
@@ -185,7 +215,8 @@ fn deliver(
         if !subscription.wants(kind, position) {
             continue;
         }
-        if ledger.is_acked(subscription.cursor, position) {
+        if ledger.is_acked(subscription.cursor, position) || kind == ReadKind::Next && subscription.leaves_out(position)
+        {
             subscription.skip(kind, position);
             continue;
         }
@@ -240,7 +271,7 @@ pub(super) fn deliver_entry(
         position,
         messages: ack_set.as_deref().map_or(facts.messages, count_unacked).max(1),
         ack_set,
-        key_hash: if subscription.needs_keys() { ledger.key_hash(&entry) } else { 0 },
+        key_hash: if subscription.needs_keys() || facts.deliver_at_ms.is_some() { ledger.key_hash(&entry) } else { 0 },
         payload: entry.payload(),
         chunk: facts.chunk,
         deliver_at_ms: facts.deliver_at_ms,

@@ -5,6 +5,7 @@
 
 mod backlog_quota;
 mod consumers;
+mod delayed;
 mod dispatch;
 mod ending;
 mod expiry;
@@ -477,6 +478,7 @@ impl Topic {
         self.tick_transactions(turn);
         self.tick_ack_logs(turn.now);
         self.tick_compaction(turn);
+        self.tick_delays();
         self.note_idleness(turn);
         self.expire_by_age(turn);
         self.delete_unused_subscriptions(turn);
@@ -515,7 +517,7 @@ impl Topic {
         let mut next: Option<u64> = None;
         for subscription in self.consuming.subscriptions.values_mut() {
             self.dirty |= subscription.time_came(now_ms, turn.out);
-            self.dirty |= subscription.release_delayed(turn.now.unix_ms);
+            self.dirty |= subscription.wake_for_delayed(turn.now.unix_ms);
             next = next.into_iter().chain(subscription.due_ms()).min();
         }
         self.call_at(next);
@@ -532,6 +534,7 @@ impl Topic {
         self.answer_late(turn);
         if !self.publishing.pending.is_empty()
             || matches!(self.state, State::Draining { .. }) && self.has_open_ack_logs()
+            || self.close_waits_for_indexes(turn)
         {
             return;
         }
@@ -568,6 +571,7 @@ impl Topic {
                 }
                 self.disconnect_all_consumers(turn);
                 self.close_ack_logs(turn.now);
+                self.close_indexes(turn);
                 self.after_publish(turn);
             }
             State::Draining { replies, .. } | State::Closing(replies) => replies.push(reply),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broker_types::BrokerErrorKind;
+use delays::{Done, Failure};
 use managed_ledger::{Ack as CursorAck, CursorError, Position};
 
 use super::dispatch::count_unacked;
@@ -97,6 +98,9 @@ impl Topic {
                 }
             }
             Some(Waiting::Commit { name, id }) => self.acks_committed(&name, id, result, turn),
+            Some(Waiting::IndexNamed(whose)) => {
+                self.index_served(&whose, Done::Named(result.map_err(|_| Failure::Passing)), turn);
+            }
             Some(Waiting::Epoch) => {
                 self.epoch_stored(token, result.map_err(|error| cursor_error(&error)), turn);
             }
@@ -151,6 +155,7 @@ impl Topic {
             return drop(reply.send(refused(BrokerErrorKind::ConsumerBusy, why)));
         }
         subscription.resetting = true;
+        subscription.discard_delays();
         subscription.sought = Some(position);
         let (cursor, reader, durable) = (subscription.cursor, subscription.reader, subscription.durable);
         if !durable && !subscription.consumers().is_empty() {

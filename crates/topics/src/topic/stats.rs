@@ -240,7 +240,7 @@ impl Topic {
             // Entries, as in the original: a batch counts as one.
             msg_backlog: backlog,
             msg_backlog_no_delayed: backlog.saturating_sub(subscription.delayed() as u64),
-            msg_delayed: subscription.delayed() as u64,
+            msg_delayed: backlog.min(subscription.delayed() as u64),
             backlog_size: if detail.backlog_size { backlog_size as i64 } else { -1 },
             blocked_subscription_on_unacked_msgs: subscription.is_blocked(),
             msg_in_replay: subscription.in_replay() as u64,

@@ -8,9 +8,11 @@ use managed_ledger::{CursorError, CursorId, InitialPosition as CursorStart, NewC
 use rustc_hash::FxHashMap;
 use transactions::TxnId;
 
+use super::delayed::of_users;
 use super::looks::Find;
 use super::owners::Owner;
 use super::{Topic, Turn, is_reserved};
+use crate::chores::delayed::Whose;
 use crate::consuming::{ConsumerHandle, NewConsumer, SubscriptionStart};
 use crate::mailbox::{Reply, SubscriptionRequest, TopicRequest};
 use crate::outbound::AckReceipt;
@@ -96,6 +98,8 @@ pub(super) enum Waiting {
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
     },
+    /// The cursor is told of a new ledger of the index of delayed messages.
+    IndexNamed(Box<Whose>),
     Find(Find),
     Scan {
         reply: Reply<Scanned>,
@@ -142,7 +146,7 @@ impl Topic {
         let limits = self.limits(turn);
         let mut subscription =
             Subscription::new(self.key, self.partition, name.clone(), cursor, reader, durable, limits);
-        subscription.properties = properties;
+        subscription.take_stored(properties);
         subscription.shown_as = self.ledger.shown_as();
         self.consuming.subscriptions.insert(name.clone(), Box::new(subscription));
         self.set_dispatch_rates_of(Some(&name), turn);
@@ -241,7 +245,7 @@ impl Topic {
     pub(super) fn create_subscription(
         &mut self,
         name: &str,
-        start: SubscriptionStart,
+        mut start: SubscriptionStart,
         reply: Reply<()>,
         turn: &mut Turn<'_>,
     ) {
@@ -255,6 +259,7 @@ impl Topic {
         if let Err(error) = self.check_room_for_subscription() {
             return drop(reply.send(Err(error)));
         }
+        start.properties = of_users(start.properties);
         let initial = match start.position {
             Position::EARLIEST => CursorStart::Earliest,
             Position::LATEST => CursorStart::Latest,
@@ -291,7 +296,8 @@ impl Topic {
             SubscriptionRequest::SetProperties { properties, reply } => {
                 let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
                 let cursor = subscription.cursor;
-                subscription.properties.clone_from(&properties);
+                subscription.properties = of_users(properties);
+                let properties = subscription.stored_properties();
                 let token = self.token(Waiting::Moved { reply });
                 self.ledger.set_subscription_properties(turn.now, cursor, &properties, token, turn.effects);
             }
@@ -342,9 +348,8 @@ impl Topic {
         // A non-durable one went with its last consumer.
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return drop(reply.send(Ok(()))) };
         subscription.deleting = true;
-        let cursor = subscription.cursor;
         let token = self.token(Waiting::Delete { name: name.clone(), reply });
-        self.ledger.delete_cursor(cursor, token, turn.effects);
+        self.delete_index_and_cursor(name, token, turn);
     }
 
     pub(super) fn cursor_deleted(&mut self, token: u64, result: Result<(), CursorError>, turn: &mut Turn<'_>) {

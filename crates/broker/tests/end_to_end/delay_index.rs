@@ -1,0 +1,246 @@
+//! Delayed messages whose times lie in ledgers.
+//!
+//! No test waits for a time. Messages are due in centuries, or long overdue: then their bucket is written here, as a broker would have.
+#![allow(clippy::unwrap_used, reason = "a test may")]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerState};
+use broker::BrokerConfig;
+use broker::door::{Broker, ConsumerHandle, Position, SubscriptionType};
+use bytes::Bytes;
+use delays::Delay;
+use delays::format::PROPERTY;
+use ledger::{BookieAccess, Ledgers, LedgersConfig};
+use managed_ledger::formats::{ManagedCursorInfo, StringProperty};
+use metadata::{Expected, MetadataStore};
+use prost::Message;
+use pulsar_proto::hash::murmur3;
+use pulsar_proto::proto::MessageMetadata;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+use crate::TOPIC;
+use crate::world::{Client, World, ack, eventually, publish_with, text, topic};
+
+const FAR_MS: u64 = 1 << 43;
+
+struct Scene {
+    world: World,
+    ledgers: Ledgers,
+    broker: Broker,
+    client: Client,
+    sent: Vec<Delay>,
+}
+
+fn config() -> BrokerConfig {
+    BrokerConfig { shards: Some(1), delay_bucket_entries: 4, ..BrokerConfig::default() }
+}
+
+impl Scene {
+    async fn new() -> Self {
+        let world = World::new();
+        let broker = world.start_with(config()).await;
+        let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("b:1".into(), world.bookie.clone())];
+        let ledgers =
+            Ledgers::new(Arc::new(world.store.connect()), bookies, LedgersConfig::default(), StdRng::seed_from_u64(2));
+        let mut scene = Self { client: Client::new(&broker), world, ledgers, broker, sent: Vec::new() };
+        scene.consume(SubscriptionType::Shared).await.close().await;
+        scene
+    }
+
+    /// Messages 0 to 7 wait in two buckets, and nobody consumes.
+    async fn with_buckets() -> Self {
+        let mut scene = Self::new().await;
+        let consumer = scene.consume(SubscriptionType::Shared).await;
+        for buckets in 1..=2 {
+            scene.publish([FAR_MS; 4]).await;
+            scene.until_buckets(buckets).await;
+        }
+        consumer.close().await;
+        scene
+    }
+
+    /// Each says its number; 0 is no time.
+    async fn publish(&mut self, times: impl IntoIterator<Item = u64>) {
+        let producer = self.client.produce_to(TOPIC).await.unwrap();
+        for at_ms in times {
+            let metadata = MessageMetadata {
+                partition_key: Some("k".to_owned()),
+                deliver_at_time: (at_ms > 0).then_some(at_ms as i64),
+                ..MessageMetadata::default()
+            };
+            producer.send(publish_with(metadata, self.sent.len().to_string().as_bytes()));
+            self.sent.push(Delay { at_ms, position: self.client.receipt().await.1, key_hash: murmur3(b"k") });
+        }
+        producer.close().await;
+    }
+
+    async fn consume(&mut self, sub_type: SubscriptionType) -> ConsumerHandle {
+        let consumer = self.client.subscribe(TOPIC, "s", sub_type).await.unwrap();
+        consumer.flow(1000);
+        consumer
+    }
+
+    async fn start_again(&mut self) {
+        self.broker = self.world.start_with(config()).await;
+        self.client = Client::new(&self.broker);
+    }
+
+    /// Those that are written to their end.
+    async fn buckets(&self) -> usize {
+        let mut count = 0;
+        for ledger in self.ledgers.list().await.unwrap() {
+            let Some(found) = self.ledgers.metadata(ledger).await.unwrap() else { continue };
+            let is_bucket = found.custom.contains(&("component".to_owned(), "hulse-delays".into()));
+            count += usize::from(is_bucket && matches!(found.state, LedgerState::Closed { .. }));
+        }
+        count
+    }
+
+    async fn until_buckets(&self, count: usize) {
+        eventually("so many buckets", async || (self.buckets().await == count).then_some(())).await;
+    }
+
+    async fn write_bucket(&self, numbers: impl IntoIterator<Item = usize>) -> LedgerId {
+        let custom = [
+            ("application", "pulsar"),
+            ("component", "hulse-delays"),
+            ("pulsar/delayedIndexTopic", TOPIC),
+            ("pulsar/delayedIndexCursor", "s"),
+        ];
+        let custom = custom.map(|(name, value)| (name.to_owned(), Bytes::from(value))).into();
+        let ledger = self.ledgers.draw_id().await.unwrap();
+        let mut open = self.ledgers.write_as(ledger, custom).await.unwrap();
+        let mut delays: Vec<Delay> = numbers.into_iter().map(|number| self.sent[number]).collect();
+        delays.sort_unstable();
+        delays::format::write(&delays, 2).into_iter().for_each(|entry| _ = open.add(entry).unwrap());
+        open.close().await.unwrap();
+        ledger
+    }
+
+    async fn restart_with(&mut self, ledgers: &[LedgerId]) {
+        self.broker.shutdown().await;
+        let (store, path) = (self.world.store.connect(), "/managed-ledgers/public/default/persistent/t/s");
+        let mut info = ManagedCursorInfo::decode(store.get(path).await.unwrap().unwrap().value).unwrap();
+        let value = delays::format::write_names(&ledgers.iter().copied().collect()).unwrap();
+        info.cursor_properties.push(StringProperty { name: PROPERTY.to_owned(), value });
+        store.put(path, info.encode_to_vec().into(), Expected::Any).await.unwrap();
+        self.start_again().await;
+    }
+
+    /// All that were sent come, and then a new one: so none has come twice.
+    async fn each_comes_once(&mut self) {
+        let mut numbers: Vec<usize> = Vec::new();
+        for _ in 0..self.sent.len() {
+            numbers.push(text(&self.client.message().await).parse().unwrap());
+        }
+        numbers.sort_unstable();
+        assert_eq!(numbers, Vec::from_iter(0..self.sent.len()));
+        self.publish([0]).await;
+        assert_eq!(self.client.messages(1).await, numbers.len().to_string());
+    }
+}
+
+#[tokio::test]
+async fn what_waits_is_not_read_again_whatever_users_do_to_properties() {
+    let mut scene = Scene::with_buckets().await;
+    let properties =
+        |names: &[&str]| BTreeMap::from_iter(names.iter().map(|name| ((*name).to_owned(), "1".to_owned())));
+    scene.broker.set_subscription_properties(&topic(TOPIC), "s", properties(&["team", PROPERTY])).await.unwrap();
+    scene.publish([0]).await;
+    scene.broker.shutdown().await;
+    for Delay { position: Position { ledger, entry }, .. } in &scene.sent[..8] {
+        scene.world.bookie.damage(*ledger, *entry);
+    }
+    scene.start_again().await;
+    for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
+        let consumer = scene.consume(sub_type).await;
+        assert_eq!(scene.client.messages(1).await, "8");
+        consumer.close().await;
+    }
+    assert_eq!(scene.world.bookie.damage_met.load(Ordering::SeqCst), 0);
+    let stats = &scene.broker.topic_stats(&topic(TOPIC)).await.unwrap().subscriptions["s"];
+    assert_eq!((stats.msg_delayed, &stats.subscription_properties), (8, &properties(&["team"])));
+    scene.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn what_is_overdue_comes_in_order_until_it_is_acknowledged() {
+    for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
+        let mut scene = Scene::new().await;
+        scene.publish(1..=12).await;
+        // The first and the last two are in the log only.
+        let buckets = [scene.write_bucket(1..6).await, scene.write_bucket(6..10).await];
+        scene.restart_with(&buckets).await;
+        let consumer = scene.consume(sub_type).await;
+        assert_eq!(scene.client.messages(12).await, "0 1 2 3 4 5 6 7 8 9 10 11");
+        [1, 2, 4, 6, 7, 8, 9].into_iter().for_each(|number| consumer.ack(ack(scene.sent[number].position, None, None)));
+        consumer.close().await;
+        scene.until_buckets(1).await;
+        let _consumer = scene.consume(sub_type).await;
+        assert_eq!(scene.client.messages(5).await, "0 3 5 10 11");
+        scene.broker.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn buckets_that_overlap_or_are_damaged_neither_hide_nor_repeat() {
+    // Nothing, the first segment, a later one, the summary.
+    for damaged in [99, 0, 2, 4] {
+        for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
+            let mut scene = Scene::new().await;
+            scene.publish((0..40).map(|number| number * 7 % 41)).await;
+            let buckets = [scene.write_bucket((1..40).step_by(5)).await, scene.write_bucket(20..40).await];
+            scene.world.bookie.damage(buckets[0], EntryId(damaged));
+            scene.restart_with(&buckets).await;
+            let _consumer = scene.consume(sub_type).await;
+            scene.each_comes_once().await;
+            scene.broker.shutdown().await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_ledger_of_somebody_else_is_not_deleted_for_being_named() {
+    let mut scene = Scene::new().await;
+    scene.publish([0]).await;
+    let foreign = scene.ledgers.draw_id().await.unwrap();
+    scene.ledgers.write_as(foreign, Vec::new()).await.unwrap().close().await.unwrap();
+    scene.restart_with(&[foreign, LedgerId(999_999)]).await;
+    let _consumer = scene.consume(SubscriptionType::Shared).await;
+    scene.each_comes_once().await;
+    scene.broker.delete_topic(&topic(TOPIC), true).await.unwrap();
+    assert!(scene.ledgers.metadata(foreign).await.unwrap().is_some());
+    scene.broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn ledgers_go_with_whatever_makes_them_useless() {
+    for how in ["exclusive", "seek", "skip", "subscription", "topic"] {
+        for is_unloaded in [false, true] {
+            let (mut scene, topic) = (Scene::with_buckets().await, &topic(TOPIC));
+            if is_unloaded {
+                scene.broker.unload_topic(topic).await.unwrap();
+            }
+            match how {
+                "exclusive" => {
+                    let _consumer = scene.consume(SubscriptionType::Exclusive).await;
+                    assert_eq!(scene.client.messages(8).await, "0 1 2 3 4 5 6 7");
+                }
+                "seek" => scene.broker.reset_cursor_to_time(topic, "s", 0).await.unwrap(),
+                "skip" => scene.broker.skip_all(topic, "s").await.unwrap(),
+                "subscription" => scene.broker.delete_subscription(topic, "s", false).await.unwrap(),
+                _ => scene.broker.delete_topic(topic, false).await.unwrap(),
+            }
+            assert!(
+                !["subscription", "topic"].contains(&how) || scene.buckets().await == 0,
+                "they go before the {how}"
+            );
+            scene.until_buckets(0).await;
+            scene.broker.shutdown().await;
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The ledgers of an index of delayed messages, and reading the entries that have fallen due.
+
+use std::sync::Arc;
+
+use bookkeeper_proto::{EntryId, LedgerId, LedgerState};
+use bytes::Bytes;
+use delays::format::{FormatError, Summary, read_segment};
+use delays::{Done, Failure, Job};
+use futures_util::{StreamExt, stream};
+use ledger::{Chain, LedgerError, Ledgers, WriteError};
+use managed_ledger::{Entry, Position};
+use pulsar_proto::TopicName;
+
+/// Reads of one gathering that are under way at a time. Each brings an entry at least, however large.
+const SIDE_BY_SIDE: usize = 8;
+
+/// Entries that lie no further apart are read in one.
+const NEAR: i64 = 4;
+
+pub(crate) enum DelayChore {
+    Index {
+        whose: Whose,
+        job: Job,
+    },
+    /// `positions`: of confirmed entries, in order; one at least.
+    Gather {
+        reader: u64,
+        positions: Vec<Position>,
+        max_bytes: usize,
+    },
+}
+
+pub(crate) enum DelayDone {
+    Index {
+        whose: Whose,
+        done: Done,
+    },
+    /// From `from` on, as far as they could be read, with some that lie between.
+    Gathered {
+        reader: u64,
+        from: Position,
+        entries: Vec<Entry>,
+    },
+}
+
+pub(crate) struct Whose {
+    pub topic: TopicName,
+    pub subscription: Arc<str>,
+    /// Tells it from a later subscription of that name.
+    pub reader: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum BucketError {
+    #[error(transparent)]
+    Ledger(#[from] LedgerError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error(transparent)]
+    Format(#[from] FormatError),
+    /// As a crash leaves it.
+    #[error("the subscription has no such ledger that is whole")]
+    Unfinished,
+}
+
+impl DelayChore {
+    pub(super) async fn run(self, ledgers: &Ledgers) -> DelayDone {
+        match self {
+            DelayChore::Index { whose, job } => DelayDone::Index { done: whose.run(job, ledgers).await, whose },
+            DelayChore::Gather { reader, positions, max_bytes } => DelayDone::Gathered {
+                reader,
+                from: positions[0],
+                entries: gather(ledgers, &positions, max_bytes).await,
+            },
+        }
+    }
+}
+
+impl Whose {
+    async fn run(&self, job: Job, ledgers: &Ledgers) -> Done {
+        match job {
+            Job::Name | Job::Unname => unreachable!("the topic does these itself"),
+            Job::DrawId => Done::IdDrawn(self.told("create", ledgers.draw_id().await.map_err(Into::into))),
+            Job::Write { ledger, entries } => {
+                Done::Written(self.told("write", self.write(ledger, entries, ledgers).await))
+            }
+            Job::Open(ledger) => Done::Opened { ledger, result: self.told("open", self.open(ledger, ledgers).await) },
+            Job::Load { ledger, segment } => {
+                let result = read(ledgers, ledger, EntryId(segment as i64), read_segment).await;
+                Done::Loaded { ledger, segment, result: self.told("read", result) }
+            }
+            Job::Delete(ledger) => {
+                Done::Deleted { ledger, result: self.told("delete", self.delete(ledger, ledgers).await) }
+            }
+        }
+    }
+
+    fn told<T>(&self, doing: &str, result: Result<T, BucketError>) -> Result<T, Failure> {
+        result.map_err(|error| {
+            let failure = match &error {
+                BucketError::Unfinished => return Failure::Lasting,
+                BucketError::Format(_) => Failure::Lasting,
+                // It may have been deleted while it was read. If it is missed, the topic says so.
+                BucketError::Ledger(LedgerError::NotFound { .. }) => return Failure::Lasting,
+                BucketError::Ledger(error) if error.proves_absence() => return Failure::Lasting,
+                BucketError::Ledger(error) if error.is_loss() => Failure::Lasting,
+                BucketError::Ledger(_) | BucketError::Write(_) => Failure::Passing,
+            };
+            tracing::warn!(topic = %self.topic, subscription = %self.subscription, error = %Chain(&error),
+                "cannot {doing} a ledger of the index of delayed messages; no message depends on it");
+            failure
+        })
+    }
+
+    fn custom_metadata(&self) -> Vec<(String, Bytes)> {
+        let fields = [
+            ("application", "pulsar"),
+            ("component", "hulse-delays"),
+            ("pulsar/delayedIndexTopic", self.topic.as_str()),
+            ("pulsar/delayedIndexCursor", &self.subscription),
+        ];
+        fields.map(|(name, value)| (name.to_owned(), Bytes::copy_from_slice(value.as_bytes()))).into()
+    }
+
+    /// `None`: there is no such ledger of this subscription. Through other brokers a client may have named any.
+    async fn state(&self, ledger: LedgerId, ledgers: &Ledgers) -> Result<Option<LedgerState>, LedgerError> {
+        let (metadata, own) = (ledgers.metadata(ledger).await?, self.custom_metadata());
+        Ok(metadata.filter(|found| own.iter().all(|field| found.custom.contains(field))).map(|found| found.state))
+    }
+
+    async fn write(&self, ledger: LedgerId, entries: Vec<Bytes>, ledgers: &Ledgers) -> Result<(), BucketError> {
+        let mut open = ledgers.write_as(ledger, self.custom_metadata()).await?;
+        let is_all_taken = entries.into_iter().all(|entry| open.add(entry).is_ok());
+        open.close().await?;
+        if is_all_taken { Ok(()) } else { Err(BucketError::Unfinished) }
+    }
+
+    async fn open(&self, ledger: LedgerId, ledgers: &Ledgers) -> Result<Summary, BucketError> {
+        match self.state(ledger, ledgers).await? {
+            Some(LedgerState::Closed { last_entry, .. }) if last_entry.0 > 0 => {
+                read(ledgers, ledger, last_entry, Summary::read).await
+            }
+            Some(_) | None => Err(BucketError::Unfinished),
+        }
+    }
+
+    async fn delete(&self, ledger: LedgerId, ledgers: &Ledgers) -> Result<(), BucketError> {
+        if self.state(ledger, ledgers).await?.is_some() {
+            ledgers.delete(ledger).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn read<T>(
+    ledgers: &Ledgers,
+    ledger: LedgerId,
+    entry: EntryId,
+    parse: fn(&[u8]) -> Result<T, FormatError>,
+) -> Result<T, BucketError> {
+    let view = ledgers.read(ledger, entry, entry, 0).await?.pop().ok_or(BucketError::Unfinished)?;
+    Ok(parse(&view.payload())?)
+}
+
+async fn gather(ledgers: &Ledgers, positions: &[Position], max_bytes: usize) -> Vec<Entry> {
+    let runs = positions.chunk_by(|a, b| a.ledger == b.ledger && b.entry.0 - a.entry.0 <= NEAR);
+    let runs: Vec<(Position, Position)> = runs.map(|run| (run[0], run[run.len() - 1])).collect();
+    let each_bytes = max_bytes / runs.len().min(SIDE_BY_SIDE);
+    let read = |(first, last): (Position, Position)| async move {
+        (last, ledgers.read(first.ledger, first.entry, last.entry, each_bytes).await)
+    };
+    let mut reads = stream::iter(runs).map(read).buffered(SIDE_BY_SIDE);
+    let (mut entries, mut bytes) = (Vec::<Entry>::new(), 0);
+    // Nothing behind a gap, so that they are sent in order.
+    while let Some((last, Ok(views))) = reads.next().await {
+        for view in views {
+            let entry = Entry::new(Position { entry: view.header.entry, ..last }, view.payload());
+            bytes += entry.data.len();
+            entries.push(entry);
+        }
+        if bytes >= max_bytes || entries.last().is_none_or(|entry| entry.position != last) {
+            break;
+        }
+    }
+    entries
+}

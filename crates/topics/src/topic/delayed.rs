@@ -1,0 +1,158 @@
+//! What a topic does for the indexes of delayed messages of its subscriptions.
+//!
+//! The ledgers of an index go before the cursor that names them: an index may be lost at any time, but their names must not.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use delays::format::{PROPERTY, read_names, write_names};
+use delays::{Cursor, Done, Index, Job};
+use managed_ledger::{CursorId, Position};
+
+use super::owners::Owner;
+use super::subscriptions::Waiting;
+use super::{State, Topic, TopicLog, Turn};
+use crate::chores::Chore;
+use crate::chores::delayed::{DelayChore, DelayDone, Whose};
+use crate::subscription::{Delayed, ReadKind, Subscription};
+
+/// A cursor as an index sees it.
+pub(super) struct Acked<'a>(pub &'a TopicLog, pub CursorId);
+
+impl Cursor for Acked<'_> {
+    fn next_unacked(&self, from: Position) -> Position {
+        self.0.next_unacked(self.1, from)
+    }
+
+    fn acked_word(&self, position: Position) -> u64 {
+        self.0.managed().map_or(0, |ledger| ledger.acked_word(self.1, position))
+    }
+}
+
+impl Subscription {
+    /// Takes the properties of its cursor: those of its users, and the one that names its index.
+    pub(super) fn take_stored(&mut self, mut properties: BTreeMap<String, String>) {
+        let names = properties.remove(PROPERTY).filter(|_| self.durable);
+        self.delays = names.map(|names| Delayed::new(Index::stored_in(read_names(&names))));
+        self.properties = properties;
+    }
+
+    /// The other way round.
+    pub(super) fn stored_properties(&self) -> BTreeMap<String, String> {
+        let names = self.delays.as_ref().and_then(|delayed| write_names(delayed.index.ledgers()));
+        self.properties.clone().into_iter().chain(names.map(|names| (PROPERTY.to_owned(), names))).collect()
+    }
+}
+
+/// Without the one that users have no say in.
+pub(super) fn of_users(mut properties: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    properties.remove(PROPERTY);
+    properties
+}
+
+impl Topic {
+    /// Begins what the index of a subscription wants done.
+    pub(super) fn serve_index(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
+        let is_staying = self.is_staying();
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name).filter(|one| one.durable) else { return };
+        let (cursor, reader) = (subscription.cursor, subscription.reader);
+        // The next owner goes on with it.
+        let Some(delayed) = subscription.delays.as_mut().filter(|_| is_staying || self.delete.is_some()) else {
+            return;
+        };
+        let was_held_up = delayed.index.holds_reader_up();
+        let jobs = delayed.index.jobs(turn.env.config.delay_bucket_entries);
+        if was_held_up && !delayed.index.holds_reader_up() {
+            delayed.wake_at_once();
+        }
+        if !delayed.index.is_changing_ledgers() {
+            delayed.deletions.drain(..).for_each(|token| self.ledger.delete_cursor(cursor, token, turn.effects));
+        }
+        for job in jobs {
+            let whose = Whose { topic: self.name.clone(), subscription: name.clone(), reader };
+            if let Job::Name | Job::Unname = job {
+                let token = self.tokens.next(Owner::Requests);
+                if let Job::Name = job {
+                    self.waiting.insert(token, Waiting::IndexNamed(Box::new(whose)));
+                }
+                let properties = subscription.stored_properties();
+                self.ledger.set_subscription_properties(turn.now, cursor, &properties, token, turn.effects);
+            } else {
+                turn.chores.push(Chore::Delays(Box::new(DelayChore::Index { whose, job })));
+            }
+        }
+    }
+
+    pub(super) fn delay_done(&mut self, done: DelayDone, turn: &mut Turn<'_>) {
+        match done {
+            DelayDone::Index { whose, done } => self.index_served(&whose, done, turn),
+            DelayDone::Gathered { reader, from, entries } => {
+                // There are gaps between them: they are no answer to any other read from there.
+                let awaited = Some((from, ReadKind::Replay));
+                let Some(subscription) = self.consuming.reader(reader).filter(|one| one.reading == awaited) else {
+                    return;
+                };
+                if !entries.is_empty() {
+                    return self.entries_read(reader, from, Ok(entries), turn);
+                }
+                subscription.reading = None;
+                subscription.delays.iter_mut().for_each(|delayed| delayed.gathering_failed = true);
+                self.dirty = true;
+            }
+        }
+    }
+
+    pub(super) fn index_served(&mut self, whose: &Whose, done: Done, turn: &mut Turn<'_>) {
+        let name = &whose.subscription;
+        let subscription = self.consuming.subscriptions.get_mut(name).filter(|one| one.reader == whose.reader);
+        let Some(subscription) = subscription else { return };
+        let Some(delayed) = &mut subscription.delays else { return };
+        if !delayed.index.done(done, &Acked(&self.ledger, subscription.cursor)) {
+            tracing::warn!(topic = %self.name, subscription = %name,
+                "the index of delayed messages cannot be read: it is made anew from the topic");
+            subscription.discard_delays();
+        }
+        self.serve_index(name, turn);
+        self.dirty = true;
+        // A close may wait for this.
+        self.after_publish(turn);
+    }
+
+    pub(super) fn tick_delays(&mut self) {
+        for subscription in self.consuming.subscriptions.values_mut() {
+            let is_deserted = subscription.consumers().is_empty();
+            subscription.delays.take_if(|delayed| is_deserted && delayed.index.is_unused());
+            if let Some(delayed) = &mut subscription.delays {
+                delayed.index.tick(&Acked(&self.ledger, subscription.cursor));
+                self.dirty |= !delayed.index.is_unused();
+            }
+        }
+    }
+
+    /// Deletes the index of a subscription without consumers, and then its cursor.
+    pub(super) fn delete_index_and_cursor(&mut self, name: &Arc<str>, token: u64, turn: &mut Turn<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        subscription.discard_delays();
+        match &mut subscription.delays {
+            Some(delayed) if subscription.durable => delayed.deletions.push(token),
+            Some(_) | None => self.ledger.delete_cursor(subscription.cursor, token, turn.effects),
+        }
+        self.serve_index(name, turn);
+    }
+
+    /// The topic closes. If it is to be deleted, its indexes go first.
+    pub(super) fn close_indexes(&mut self, turn: &mut Turn<'_>) {
+        if self.delete.is_some() {
+            self.consuming.subscriptions.values_mut().for_each(|subscription| subscription.discard_delays());
+            for name in Vec::from_iter(self.consuming.subscriptions.keys().cloned()) {
+                self.serve_index(&name, turn);
+            }
+        }
+    }
+
+    pub(super) fn close_waits_for_indexes(&self, turn: &Turn<'_>) -> bool {
+        let mut all = self.consuming.subscriptions.values().filter_map(|subscription| subscription.delays.as_ref());
+        matches!(self.state, State::Draining { until_ms, .. } if turn.now.monotonic_ms < until_ms || self.delete.is_some())
+            && all.any(|delayed| delayed.index.is_changing_ledgers())
+    }
+}
