@@ -55,6 +55,12 @@ enum Command {
         #[arg(long, default_value_t = 1_000_000)]
         messages: u64,
     },
+    /// Ten million delayed messages over a kill -9, and the cost of a message beside a million unacknowledged ones
+    Waiting {
+        /// Those of tests/e2e/waiting.py
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
     /// 10 000 producers and 10 000 consumers on 1 000 topics over 200 connections: time to connect, memory of each
     Crowd,
     /// Whether the original's administration client makes the requests that `hulse admin` is tested with
@@ -142,6 +148,9 @@ fn main() -> ExitCode {
         Command::CrashTest { kills } => script("tests/e2e/crash.py", &["--kills", &kills.to_string()]),
         Command::Transactions { arguments } => {
             script("tests/e2e/transactions.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>())
+        }
+        Command::Waiting { arguments } => {
+            script("tests/e2e/waiting.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>())
         }
         Command::Million { messages } => script("tests/e2e/million.py", &["--messages", &messages.to_string()]),
         Command::Crowd => script("tests/e2e/crowd.py", &[]),
