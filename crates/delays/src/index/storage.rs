@@ -22,8 +22,8 @@ const SEGMENTS: usize = 100;
 /// Under way at a time.
 const MAX_READS: usize = 16;
 
-/// So often a read fails before the log is read instead.
-const READ_ATTEMPTS: u32 = 3;
+/// So often a read fails before the log is read instead; once a tick, so a bookie may restart meanwhile.
+const READ_ATTEMPTS: u32 = 60;
 
 /// Ticks before a write or a deletion is tried again.
 const PAUSE_TICKS: u32 = 5;

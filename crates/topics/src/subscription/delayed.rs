@@ -20,7 +20,7 @@ pub(crate) struct Delayed {
     pub index: Index,
     /// Tokens with which the cursor is deleted as soon as the ledgers of the index are.
     pub deletions: Vec<u64>,
-    /// The next read goes through the managed ledger, which knows what its failure means.
+    /// The next read goes through the managed ledger, which knows what its failure means, and keeps what nobody takes.
     pub gathering_failed: bool,
     /// When the last round began, in which all goes that was due by then. Unix milliseconds, as all times here.
     round_ms: Option<u64>,
@@ -51,9 +51,9 @@ impl Subscription {
         let (Some(at_ms), Some(limits), ReadKind::Next) = (entry.deliver_at_ms, self.limits.delays, kind) else {
             return false;
         };
-        // Of those that are overdue, one from the log must not overtake those in buckets.
-        let sealed = self.delays.as_ref().map(|delayed| &delayed.index).filter(|index| index.has_buckets());
-        let is_behind_others = sealed.and_then(Index::first_ms).is_some_and(|first_ms| first_ms <= at_ms);
+        // Of those that are overdue, one from the log must not overtake those in the index.
+        let first_ms = self.delays.as_ref().and_then(|delayed| delayed.index.first_ms());
+        let is_behind_others = first_ms.is_some_and(|first_ms| first_ms <= at_ms);
         if !self.is_shared() || at_ms <= now_ms + limits.early_ms && !is_behind_others {
             return false;
         }

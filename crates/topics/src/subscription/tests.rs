@@ -367,3 +367,23 @@ fn only_the_active_consumer_may_ask_again() {
     failover("+1 +2 f1*9 f2*9 e e d a2:0 r2 d", "1! 1? 2! 2=0 2=1 2=1");
     failover("+1 +2 f1*9 f2*9 e e d a2:0 r2:1 d", "1! 1? 2! 2=0 2=1 2=1");
 }
+
+#[test]
+fn an_overdue_message_does_not_overtake_one_that_waits_to_be_let_go() {
+    let delays = Some(DelayLimits { early_ms: 0, tick_ms: 1 });
+    let mut play = Play::new(SubscriptionType::KeyShared, DispatchLimits { delays, ..limits() });
+    play.word("+1");
+    let is_kept = [(0, 10, 0), (1, 20, 30), (2, 5, 30)].map(|(entry, at_ms, now_ms)| {
+        let entry = Deliverable {
+            position: Position::new(1, entry),
+            payload: Bytes::new(),
+            messages: 1,
+            ack_set: None,
+            key_hash: 1,
+            chunk: None,
+            deliver_at_ms: Some(at_ms),
+        };
+        play.subscription.delay(ReadKind::Next, &entry, now_ms)
+    });
+    assert_eq!(is_kept, [true, true, false]);
+}

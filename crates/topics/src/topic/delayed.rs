@@ -92,11 +92,17 @@ impl Topic {
                 let Some(subscription) = self.consuming.reader(reader).filter(|one| one.reading == awaited) else {
                     return;
                 };
-                if !entries.is_empty() {
-                    return self.entries_read(reader, from, Ok(entries), turn);
+                if entries.is_empty() {
+                    subscription.reading = None;
+                } else {
+                    self.entries_read(reader, from, Ok(entries), turn);
                 }
-                subscription.reading = None;
-                subscription.delays.iter_mut().for_each(|delayed| delayed.gathering_failed = true);
+                // Else it would be fetched over and over, as a chunk is that waits for one consumer.
+                if let Some(subscription) =
+                    self.consuming.reader(reader).filter(|one| one.wants(ReadKind::Replay, from))
+                {
+                    subscription.delays.iter_mut().for_each(|delayed| delayed.gathering_failed = true);
+                }
                 self.dirty = true;
             }
         }
