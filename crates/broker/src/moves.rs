@@ -14,6 +14,10 @@ impl Broker {
     /// To be called before the topics are closed, and kept until their next owner would open them.
     pub(crate) fn begin_move(&self, topics: Moving) -> Move {
         let begun = Move::default();
+        // Which of several addresses a client needs, only its lookup tells.
+        if !self.config().listeners.is_empty() {
+            return begun;
+        }
         for shard in self.all_shards() {
             shard.post(Command::Moving { topics: topics.clone(), end: begun.end() });
         }

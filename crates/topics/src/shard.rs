@@ -553,12 +553,12 @@ impl<G: Ground> Shard<G> {
                 if let Some(Slot::Open(key)) = self.names.get(name)
                     && let Some(topic) = self.topics.get_mut(key)
                 {
-                    topic.moving = Some(end.clone());
+                    topic.will_move(end);
                 }
             }
             Moving::Bundle(bundle) => {
                 for topic in self.topics.values_mut().filter(|topic| bundle.covers(&topic.name)) {
-                    topic.moving = Some(end.clone());
+                    topic.will_move(end);
                 }
             }
         }

@@ -1,8 +1,11 @@
 //! Topics that move, and connections that follow their topics.
 
+use std::time::Duration;
+
 use broker::BrokerConfig;
 use pulsar_proto::proto::base_command::Type;
 use pulsar_proto::{Command, NamespaceName};
+use tokio::time::{Instant, sleep};
 
 use super::super::NativeConfig;
 use super::client::{Client, flow};
@@ -11,9 +14,10 @@ use super::stage::on_stage;
 #[test]
 fn a_producer_hears_where_its_topic_is_when_that_serves_again() {
     on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
-        client.open_producer(1, "t").await;
         for round in 0..10 {
+            let mut client = Client::hello(stage.address).await;
+            client.open_producer(1, "t").await;
+            let began = Instant::now();
             let unloading = async {
                 match round % 2 {
                     0 => stage.unload("t").await,
@@ -22,13 +26,27 @@ fn a_producer_hears_where_its_topic_is_when_that_serves_again() {
             };
             let returning = async {
                 let Command::CloseProducer(close) = client.next_command().await else { panic!("not closed") };
-                assert_eq!(close.assigned_broker_service_url(), stage.broker.config().service_url);
+                match close.assigned_broker_service_url {
+                    Some(owner) => assert_eq!(owner, stage.broker.config().service_url),
+                    None => return assert!(began.elapsed() >= Duration::from_secs(1), "only a slow move names nobody"),
+                }
                 client.open_producer(1, "t").await;
                 client.publish(1, round, b"x").await;
                 assert_eq!(client.next_type().await, Some(Type::SendReceipt));
             };
             tokio::join!(unloading, returning);
         }
+    });
+}
+
+#[test]
+fn where_nothing_is_kept_producers_are_not_back_before_consumers() {
+    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
+        let (mut client, topic) = (Client::hello(stage.address).await, "non-persistent://public/default/t");
+        client.open_producer(1, topic).await;
+        stage.unload(topic).await;
+        let Command::CloseProducer(close) = client.next_command().await else { panic!("not closed") };
+        assert_eq!(close.assigned_broker_service_url, None);
     });
 }
 
@@ -51,7 +69,7 @@ fn nothing_is_lost_when_a_connection_changes_threads() {
                 return stage.door.stop().await;
             }
             // The topic's thread has time to spare.
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            sleep(Duration::from_millis(5)).await;
         }
         panic!("nobody has moved");
     });

@@ -11,14 +11,13 @@ use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use super::{Ground, Shard, shrink};
-use crate::topic::Topic;
+use crate::topic::{MAX_TICKS_APART, Topic};
 
 /// Some 100 µs of work.
 const VISITS_PER_TURN: usize = 128;
 
 /// So many quiet topics tick in a second, as long as each does within [`MAX_TICKS_APART`].
 const QUIET_PER_TICK: usize = 1024;
-const MAX_TICKS_APART: usize = 16;
 
 pub(super) enum Visit {
     Tick,

@@ -70,6 +70,9 @@ pub(crate) use self::unused_subscriptions::Use;
 /// what takes so long hangs on bookies that cannot be reached, and by then another broker may have the topic.
 const DRAIN_MS: u64 = 2000;
 
+/// A quiet topic among many hears that time passes at least once in so many seconds.
+pub(crate) const MAX_TICKS_APART: usize = 16;
+
 /// What a topic may use during a shard's turn.
 pub(crate) struct Turn<'a> {
     pub now: Now,
@@ -129,7 +132,7 @@ pub(crate) struct Topic {
     pub caching: bool,
     pub liveliness: Liveliness,
     /// It is about to be closed, and to be served again at once.
-    pub moving: Option<MoveEnd>,
+    moving: Option<MoveEnd>,
     /// To be deleted when it is closed.
     pub delete: Option<Reply<()>>,
     /// The shard takes them and lets them run.
@@ -521,7 +524,10 @@ impl Topic {
             next = next.into_iter().chain(subscription.due_ms()).min();
         }
         self.call_at(next);
-        self.call_for_delayed(turn);
+        // A dispatch asks by itself, and mostly for an earlier time.
+        if !self.dirty {
+            self.call_for_delayed(turn);
+        }
     }
 
     /// Neither closed nor about to be.

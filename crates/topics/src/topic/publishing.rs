@@ -17,7 +17,7 @@ use self::access::Access;
 use super::owners::Owner;
 use super::stats::DropRate;
 use super::{Rates, State, Topic, Turn, answer};
-use crate::moves::Moved;
+use crate::moves::{MoveEnd, Moved};
 use crate::outbound::{OutSlot, Outgoing};
 use crate::producing::{
     AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,
@@ -397,6 +397,12 @@ impl Topic {
             answer(reply);
         }
         self.producer_left(key, turn);
+    }
+
+    /// Producers are not hurried back before consumers that would miss what is published until they return.
+    pub(crate) fn will_move(&mut self, end: &MoveEnd) {
+        let all_resume = self.consuming.subscriptions.values().all(|one| one.durable || one.counters.messages_out > 0);
+        self.moving = (all_resume && self.ledger.managed().is_some()).then(|| end.clone());
     }
 
     pub(super) fn disconnect_producers(&mut self, turn: &mut Turn<'_>) {

@@ -8,14 +8,17 @@ use std::sync::Arc;
 
 use managed_ledger::{CursorId, ManagedLedger};
 
-use super::{State, Topic, Turn};
+use super::{MAX_TICKS_APART, State, Topic, Turn};
 
 /// Numbers that are kept with a cursor: how long it has been unused, in milliseconds, and the entry of its mark-delete position then.
 const UNUSED: &str = "hulse.unused-ms";
 const ENTRY: &str = "hulse.unused-entry";
 
-/// There is a look every second. When more than this has passed the process stood still, and nobody could come.
-const LONGEST_MS: u64 = 5000;
+/// There is a look at every tick. When more than this has passed the process stood still, and nobody could come.
+const LONGEST_MS: u64 = (MAX_TICKS_APART as u64 + 4) * 1000;
+
+/// What such a time counts for.
+const STANDSTILL_MS: u64 = 5000;
 
 /// The same of the original: a subscription that other clusters have, too.
 const REPLICATED: &str = "pulsar.replicated.subscription";
@@ -75,7 +78,8 @@ impl Use {
             },
             Use::Used => (0, false),
             Use::Unused { unused_ms, looked_ms, is_noted } => {
-                (unused_ms.saturating_add(now_ms.saturating_sub(looked_ms).min(LONGEST_MS)), is_noted)
+                let passed_ms = now_ms.saturating_sub(looked_ms);
+                (unused_ms.saturating_add(if passed_ms > LONGEST_MS { STANDSTILL_MS } else { passed_ms }), is_noted)
             }
         };
         let (is_noted, step) = match limit_ms {
@@ -219,6 +223,13 @@ mod tests {
         check("u....!....!", "w4 w9");
         // Since it was opened, as far as is known.
         check("..........!", "d");
+    }
+
+    #[test]
+    fn rare_ticks_count_for_all_their_time() {
+        let mut state = Use::Used;
+        state.rest(7, || None, 0, None);
+        assert!(matches!(state.rest(7, || None, 16_000, Some(16_000)), Step::Delete));
     }
 
     #[test]
