@@ -1,4 +1,4 @@
-//! How long commits take and what they hold, for metrics. Recorded by the log thread alone.
+//! How long commits take and what they hold, for metrics. Recorded by whoever has the log.
 
 use std::time::Duration;
 

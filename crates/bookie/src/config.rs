@@ -28,7 +28,7 @@ pub struct BookieConfig {
     pub read_ahead_bytes: usize,
     /// Entries are refused while less than this is free on the disk; the rest is for fences and deletions.
     pub reserve_bytes: u64,
-    /// Dead segments kept for reuse; further ones are removed.
+    /// Dead segments kept for reuse; further ones are removed, unless [more are expected to be needed](crate::BookieCore::expect).
     pub pool_segments: usize,
     /// The number that a new log stamps its checksums with; `None` draws one. Only simulations set it.
     pub log_number: Option<u64>,

@@ -193,6 +193,8 @@ pub struct BookieCore {
     pub(crate) free: VecDeque<FreeFile>,
     /// Whether segments that die are kept for reuse: not since the log settled.
     pub(crate) keeps_free: bool,
+    /// How many of them; see [`BookieCore::expect`].
+    pool_segments: usize,
     pub(crate) may_collect: bool,
     /// What there was to win when compaction was last asked to hurry.
     hurried_for_bytes: u64,
@@ -243,6 +245,7 @@ impl BookieCore {
 
     pub(crate) fn new(shared: Arc<Shared>, log: u64) -> BookieCore {
         BookieCore {
+            pool_segments: shared.config.pool_segments,
             shared,
             log,
             writer: None,
@@ -272,14 +275,27 @@ impl BookieCore {
     /// Carries out requests, in their order, in as few commits as [`BookieConfig::commit_bytes`] and the segments allow. On return all of
     /// them are answered; adds with one call per sink and commit.
     pub fn commit(&mut self, requests: impl IntoIterator<Item = Request>) {
-        let mut requests: VecDeque<Request> = requests.into_iter().collect();
+        self.commit_only(requests.into_iter().collect());
+        if self.wants_collecting() {
+            self.collect();
+        }
+    }
+
+    /// The same, but segments that are dead stay until the next tick.
+    pub(crate) fn commit_only(&mut self, mut requests: VecDeque<Request>) {
         while !requests.is_empty() {
             let plan = self.plan(&mut requests);
             self.carry_out(plan);
         }
-        if self.wants_collecting() {
-            self.collect();
-        }
+    }
+
+    /// Whether these few need no new segment, and nothing else waits to be done behind them.
+    pub(crate) fn takes_in_one_commit(&self, requests: &VecDeque<Request>) -> bool {
+        let bytes = requests.iter().map(Request::record_bytes).sum();
+        !self.is_read_only()
+            && !self.may_collect
+            && bytes <= self.shared.config.commit_bytes
+            && self.fits(&self.shared.state.read(), &Plan::default(), bytes)
     }
 
     /// Work that can wait: freeing segments, writing blocks ahead, trying again after a full or failing disk. Blocks for about a millisecond,

@@ -11,7 +11,7 @@ const SUB_BITS: u32 = PER_DOUBLING.trailing_zeros();
 const MAX_BITS: u32 = 40;
 const BUCKETS: usize = (EXACT + (MAX_BITS - SUB_BITS) as u64 * PER_DOUBLING) as usize;
 
-/// Counts of values in buckets that grow with the values. Recorded by one thread only, so that recording is a few plain stores.
+/// Counts of values in buckets that grow with the values. Recorded by one thread at a time, so that recording is a few plain stores.
 pub(crate) struct Histogram {
     buckets: [AtomicU64; BUCKETS],
     sum: AtomicU64,

@@ -547,3 +547,24 @@ fn after_a_lull_a_missing_segment_is_noticed() {
         other => panic!("{:?}", other.map(|(_, recovered)| recovered)),
     }
 }
+
+#[test]
+fn dead_segments_are_kept_for_what_is_expected_while_the_disk_can_afford_them() {
+    const SEGMENT: u64 = 64 << 10;
+    let disk = SimDisk::new(1);
+    let (mut core, _) = BookieCore::open(config(), Arc::new(disk.clone())).unwrap();
+    let kept = || disk.files().into_keys().filter(|path| path.extension().is_some_and(|end| end == "free")).count();
+    (0..100).for_each(|entry| drop(add(&mut core, 1, entry, 10_000).unwrap()));
+    core.expect(10 * SEGMENT);
+    delete(&mut core, 1).unwrap();
+    assert_eq!(kept(), 10);
+    core.expect(8 * SEGMENT);
+    assert_eq!(kept(), 8);
+    disk.set_capacity_bytes(Some(disk.used_bytes() + 50 * SEGMENT));
+    core.expect(8 * SEGMENT);
+    assert_eq!(kept(), 5, "a tenth of what is free");
+    core.expect(0);
+    assert_eq!(kept(), config().pool_segments);
+    core.settle();
+    assert_eq!(kept(), 0);
+}

@@ -64,6 +64,10 @@ impl BookieAccess for InProcess {
         self.bookie.add_all(ops, sink);
     }
 
+    fn add_all_at_leisure(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        self.bookie.add_all_at_leisure(ops, sink);
+    }
+
     fn is_read_only(&self) -> bool {
         self.bookie.is_read_only()
     }

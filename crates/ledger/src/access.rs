@@ -22,6 +22,11 @@ pub trait BookieAccess: Send + Sync {
         ops.for_each(|op| self.add(op, sink));
     }
 
+    /// The same for a caller that has nothing else to do: a bookie in this process may use his thread for one quick commit.
+    fn add_all_at_leisure(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        self.add_all(ops, sink);
+    }
+
     /// Whether adds are refused at the moment, as on a full disk. A hint: an add may fail nevertheless, or get through.
     fn is_read_only(&self) -> bool {
         false

@@ -196,6 +196,12 @@ impl Adds {
             bookie.add_all(self.ops.drain(..), &self.sink);
         }
     }
+
+    fn send_at_leisure(&mut self) {
+        if let Some(bookie) = self.bookie.take() {
+            bookie.add_all_at_leisure(self.ops.drain(..), &self.sink);
+        }
+    }
 }
 
 struct FailedOpening {
@@ -336,7 +342,11 @@ impl<G: Ground> Shard<G> {
             for command in batch.drain(..) {
                 self.command(command, now);
             }
-            self.adds.send();
+            if has_waited && self.has_nothing_else_to_do() {
+                self.adds.send_at_leisure();
+            } else {
+                self.adds.send();
+            }
             // A burst is not kept for ever.
             if batch.capacity() > 4096 {
                 batch = Vec::new();
@@ -371,6 +381,14 @@ impl<G: Ground> Shard<G> {
             }
         }
         mailbox.close();
+    }
+
+    /// Whether nobody would wait for this turn but those whose adds it has.
+    fn has_nothing_else_to_do(&self) -> bool {
+        self.dirty.is_empty()
+            && self.out.is_empty()
+            && !self.rounds.is_under_way()
+            && self.arrivals.queue.borrow().is_empty()
     }
 
     fn command(&mut self, command: Command, now: Now) {

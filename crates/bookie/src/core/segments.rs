@@ -360,6 +360,10 @@ impl BookieCore {
         for id in dead {
             self.free_segment(id);
         }
+        self.have_garbage_removed();
+    }
+
+    fn have_garbage_removed(&self) {
         if self.shared.compaction.is_attached() {
             self.shared.compaction.raise();
         } else {
@@ -376,7 +380,7 @@ impl BookieCore {
         }
         let name = format!("{id}.free");
         let is_of_log = self.shared.state.read().segments.get(&id).is_some_and(|segment| segment.tier == Tier::Log);
-        let to_pool = is_of_log && self.keeps_free && self.free.len() < self.shared.config.pool_segments;
+        let to_pool = is_of_log && self.keeps_free && self.free.len() < self.pool_segments;
         if to_pool && let Err(error) = self.shared.disk.rename(&self.path(&file_name(id)), &self.path(&name)) {
             tracing::warn!(segment = %id, %error, "cannot free a dead segment");
             return;
@@ -399,6 +403,25 @@ impl BookieCore {
         tracing::debug!(segment = %id, pooled = to_pool, "segment freed");
     }
 
+    /// So many bytes are likely to come soon. Dead segments are kept for them, up to a tenth of what is free on the disk: their blocks
+    /// need no zeros written ahead, and no work of the file system.
+    pub fn expect(&mut self, bytes: u64) {
+        let BookieConfig { segment_bytes, pool_segments, .. } = self.shared.config;
+        let affordable = self.shared.disk.available_bytes().unwrap_or(0) / 10;
+        self.pool_segments = pool_segments.max((bytes.min(affordable) / segment_bytes) as usize);
+        if self.free.len() > self.pool_segments {
+            self.shrink_pool_to(self.pool_segments);
+        }
+    }
+
+    fn shrink_pool_to(&mut self, segments: usize) {
+        for free in self.free.drain(segments..) {
+            self.shared.garbage.push(Tier::Log, free.name, free.was.unwrap_or_default());
+        }
+        Counters::set(&self.shared.counters.free_segments, self.free.len() as u64);
+        self.have_garbage_removed();
+    }
+
     /// Gives back to the disk what is dead, and what is only kept to be faster under load. For when there is little to do for a while.
     pub fn settle(&mut self) {
         if self.is_read_only() {
@@ -413,15 +436,8 @@ impl BookieCore {
             }
         }
         self.keeps_free = false;
-        for free in std::mem::take(&mut self.free) {
-            self.shared.garbage.push(Tier::Log, free.name, free.was.unwrap_or_default());
-        }
-        Counters::set(&self.shared.counters.free_segments, 0);
-        if self.shared.compaction.is_attached() {
-            self.shared.compaction.raise();
-        } else {
-            self.shared.remove_garbage();
-        }
+        self.pool_segments = self.shared.config.pool_segments;
+        self.shrink_pool_to(0);
         {
             let ledgers = &mut self.shared.state.write().ledgers;
             ledgers.shrink_to(2 * ledgers.len());

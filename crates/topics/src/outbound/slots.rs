@@ -156,6 +156,11 @@ impl Outboxes {
         self.starved.drain().collect()
     }
 
+    /// Whether this turn has had nothing for any connection.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.dirty.is_empty()
+    }
+
     /// Hands everything over. Returns topics that can go on because their outbox has drained meanwhile.
     pub(crate) fn flush(&mut self) -> Vec<u64> {
         for index in std::mem::take(&mut self.dirty) {

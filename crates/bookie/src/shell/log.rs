@@ -1,0 +1,229 @@
+//! Who runs the core: the log thread, or for one commit whoever borrows the log from it.
+//!
+//! The thread lends the log only while it sleeps behind a commit, until it is time to mark the end. So the disk has answered a moment
+//! ago, and whatever else is due waits no longer than that.
+//!
+//! Invariant: requests leave the queue only towards whoever has the log, so they are committed in the order in which they were posted.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use parking_lot::MutexGuard;
+
+use super::pace::{Lull, Outlook, Pace, Quickness};
+use super::queue::{Batch, Queue, Refused, Waiting};
+use crate::commit_stats::micros;
+use crate::histogram::Histogram;
+use crate::stats::Counters;
+use crate::{BookieCore, BookieReader, Chore, Request};
+
+/// How often a full or failing disk is tried again, and work that can wait while the log is busy.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the log has nothing to do before its end is marked: what keeps coming needs no mark, and would wait for it.
+const MARK_AFTER: Duration = Duration::from_millis(25);
+/// Beyond these, a caller does better to prepare the next commit while the log thread writes this one.
+const BORROWED_FOR_REQUESTS: usize = 32;
+const BORROWED_FOR_BYTES: usize = 64 << 10;
+
+/// Where the log is, seen from the queue.
+pub(super) enum Loan {
+    /// With its thread.
+    None,
+    Offered(Box<Log>),
+    Taken,
+    /// Taken, and its thread waits for it.
+    Recalled,
+    /// Whoever had it has panicked.
+    Lost,
+}
+
+/// The core, and what the clock says about it.
+pub(super) struct Log {
+    core: BookieCore,
+    reader: BookieReader,
+    chore: Chore,
+    ticked: Instant,
+    committed: Instant,
+    pace: Pace,
+    lull: Lull,
+    quickness: Quickness,
+}
+
+/// The log thread.
+pub(super) fn run(core: BookieCore, queue: &Queue) {
+    let reader = core.reader();
+    let _guard = AnswersAfterPanic { queue, reader: &reader };
+    let mut log = Box::new(Log::new(core));
+    loop {
+        log.look_at_clock();
+        let mut waiting = queue.lock();
+        Counters::set(&reader.shared.counters.queue_bytes, waiting.bytes as u64);
+        Counters::set(&reader.shared.counters.queue_requests, waiting.requests.len() as u64);
+        if !waiting.requests.is_empty() {
+            // Whatever came while the last commit was on its way makes the next one, so commits grow with the load, and nobody waits
+            // when there is none.
+            let batch = log.take(&mut waiting);
+            drop(waiting);
+            log.commit(batch, |core, requests| core.commit(requests));
+        } else if waiting.is_closed {
+            drop(waiting);
+            return log.core.mark_end();
+        } else if std::mem::take(&mut waiting.wants_tick) || log.chore == Chore::Soon {
+            drop(waiting);
+            log.chore = log.core.tick();
+        } else if !log.core.wants_end_marked() {
+            waiting.is_idle = true;
+            if log.chore == Chore::None {
+                queue.arrived.wait(&mut waiting);
+            } else if queue.arrived.wait_for(&mut waiting, RETRY_INTERVAL).timed_out() {
+                waiting.wants_tick = true;
+            }
+            waiting.is_idle = false;
+        } else if now() < log.committed + MARK_AFTER {
+            let Some(back) = lend(queue, &mut waiting, log) else { return };
+            log = back;
+        } else {
+            drop(waiting);
+            log.core.mark_end();
+        }
+    }
+}
+
+/// Sleeps until there is something to do, or it may be time to mark the end. `None`: the log is lost.
+fn lend(queue: &Queue, waiting: &mut MutexGuard<'_, Waiting>, log: Box<Log>) -> Option<Box<Log>> {
+    let until = log.committed + MARK_AFTER;
+    (waiting.loan, waiting.is_idle) = (Loan::Offered(log), true);
+    queue.arrived.wait_until(waiting, until);
+    waiting.is_idle = false;
+    loop {
+        match std::mem::replace(&mut waiting.loan, Loan::None) {
+            Loan::Offered(log) => return Some(log),
+            Loan::Taken | Loan::Recalled => waiting.loan = Loan::Recalled,
+            Loan::Lost | Loan::None => return None,
+        }
+        queue.arrived.wait(waiting);
+    }
+}
+
+/// Commits the adds on this thread if the log can be borrowed for them; else they are posted.
+pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>) {
+    let mut waiting = queue.lock();
+    // Else the thread has been woken for other requests, which may be of any kind.
+    let is_alone = waiting.is_idle && !waiting.has_work();
+    let refused = waiting.push(adds);
+    match std::mem::replace(&mut waiting.loan, Loan::Taken) {
+        Loan::Offered(mut log) if is_alone && log.is_quick_with(&waiting) => {
+            // Who posts meanwhile wakes nobody: the thread could only wait for the log.
+            waiting.is_idle = false;
+            let (batch, reader) = (log.take(&mut waiting), log.reader.clone());
+            MutexGuard::unlocked(&mut waiting, || {
+                let _guard = AnswersAfterPanic { queue, reader: &reader };
+                log.commit(batch, BookieCore::commit_only);
+            });
+            let is_recalled = matches!(std::mem::replace(&mut waiting.loan, Loan::Offered(log)), Loan::Recalled);
+            waiting.is_idle = true;
+            if is_recalled || waiting.has_work() {
+                queue.wake(&mut waiting);
+            }
+        }
+        loan => {
+            waiting.loan = loan;
+            queue.wake(&mut waiting);
+        }
+    }
+    drop(waiting);
+    refused.into_iter().for_each(Refused::answer);
+}
+
+impl Log {
+    fn new(mut core: BookieCore) -> Log {
+        let started = now();
+        core.clock = Some(Box::new(move || started.elapsed()));
+        Log {
+            reader: core.reader(),
+            core,
+            chore: Chore::Later,
+            ticked: started,
+            committed: started,
+            pace: Pace::new(started),
+            lull: Lull::new(started),
+            quickness: Quickness::default(),
+        }
+    }
+
+    fn look_at_clock(&mut self) {
+        let now = now();
+        if self.chore == Chore::Soon && !self.pace.is_quiet(now) {
+            self.chore = Chore::Later;
+        }
+        match self.lull.look(now) {
+            Some(Outlook::Little) => self.core.settle(),
+            Some(Outlook::Bytes(bytes)) => self.core.expect(bytes),
+            None => {}
+        }
+        if self.chore == Chore::None && !self.lull.is_settled {
+            self.chore = Chore::Later;
+        }
+        // Clients that keep trying must not keep a full disk from being looked at again.
+        if self.core.is_read_only() && now.duration_since(self.ticked) >= RETRY_INTERVAL {
+            self.chore = self.core.tick();
+            self.ticked = now;
+        }
+    }
+
+    /// Whether the adds that wait take one small write and one quick sync, as far as anybody can know.
+    fn is_quick_with(&self, waiting: &Waiting) -> bool {
+        (1..=BORROWED_FOR_REQUESTS).contains(&waiting.requests.len())
+            && waiting.bytes <= BORROWED_FOR_BYTES
+            && self.quickness.is_quick()
+            && self.core.takes_in_one_commit(&waiting.requests)
+    }
+
+    /// At most a commit full.
+    fn take(&self, waiting: &mut Waiting) -> Batch {
+        self.reader.shared.commits.queue_requests.record(waiting.requests.len() as u64, 1);
+        waiting.take(self.reader.shared.config.commit_bytes)
+    }
+
+    fn commit(&mut self, batch: Batch, commit: impl FnOnce(&mut BookieCore, VecDeque<Request>)) {
+        let (times, began) = (&self.reader.shared.commits, now());
+        record(&batch.arrivals, began, &times.queue_us);
+        self.pace.note(batch.bytes as u64);
+        self.lull.note(batch.bytes as u64, began);
+        commit(&mut self.core, batch.requests);
+        self.committed = now();
+        record(&batch.arrivals, self.committed, &times.answer_us);
+        self.quickness.note(self.committed - began);
+        self.chore = if self.core.wants_write_ahead() { Chore::Soon } else { Chore::Later };
+    }
+}
+
+/// Lets nobody wait for the log once whoever has it panicked.
+struct AnswersAfterPanic<'a> {
+    queue: &'a Queue,
+    reader: &'a BookieReader,
+}
+
+impl Drop for AnswersAfterPanic<'_> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        tracing::error!("the log thread panicked: the bookie takes no more requests");
+        Counters::set(&self.reader.shared.counters.read_only, 1);
+        self.queue.abandon();
+        self.reader.shared.gate.set_log(Some("its thread panicked".into()));
+    }
+}
+
+/// Counts the time that passed since requests came.
+fn record(arrivals: &[(Instant, u64)], now: Instant, histogram: &Histogram) {
+    for (came, requests) in arrivals {
+        histogram.record(micros(now.duration_since(*came)), *requests);
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+fn now() -> Instant {
+    Instant::now()
+}
