@@ -31,9 +31,11 @@ impl Bucket {
         Self { summary, home, loaded: VecDeque::new(), next_segment: 0, acked_segments: 0, acked_chunks: 0 }
     }
 
-    /// Delays not handed out.
-    pub(crate) fn left(&self) -> usize {
-        self.loaded.len() + self.summary.entries_from(self.next_segment)
+    /// Delays not handed out whose time lies behind this one. A segment that is not loaded is due with its first.
+    pub(crate) fn later_than(&self, now_ms: u64) -> usize {
+        let loaded = self.loaded.len() - self.loaded.partition_point(|delay| delay.at_ms <= now_ms);
+        let begun = self.summary.begins_ms.partition_point(|at_ms| *at_ms <= now_ms);
+        loaded + self.summary.entries_from(self.next_segment.max(begun))
     }
 
     /// Time and position of the next one. Before its segment is loaded the position may be too low.
@@ -46,7 +48,7 @@ impl Bucket {
 
     /// The segment without which it cannot go on.
     pub(crate) fn lacks(&self) -> Option<usize> {
-        (self.loaded.is_empty() && self.left() > 0).then_some(self.next_segment)
+        (self.loaded.is_empty() && self.summary.entries_from(self.next_segment) > 0).then_some(self.next_segment)
     }
 
     /// Takes the segment that it [lacks](Self::lacks).

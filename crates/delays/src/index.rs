@@ -48,9 +48,10 @@ impl Index {
         Self { storage: Storage::new(ledgers), ..Self::default() }
     }
 
-    /// Delays not handed out. Those in buckets count until their segment is loaded, even if they are acknowledged.
-    pub fn waiting(&self) -> usize {
-        self.open.len() + self.buckets.values().map(Bucket::left).sum::<usize>()
+    /// Delays whose time has not come. Those in buckets count until their segment is due, even if they are acknowledged.
+    pub fn waiting(&self, now_ms: u64) -> usize {
+        let overdue = self.open.iter().take_while(|delay| delay.at_ms <= now_ms).count();
+        self.open.len() - overdue + self.buckets.values().map(|bucket| bucket.later_than(now_ms)).sum::<usize>()
     }
 
     pub fn has_buckets(&self) -> bool {
@@ -102,7 +103,8 @@ impl Index {
 
     /// The reader has dealt with all before this position.
     pub fn pass(&mut self, at: Position) {
-        let passed = self.begun(at).filter(|(_, bucket)| bucket.summary.last < at).map(|(number, _)| number);
+        // A bucket may enclose another, and have an earlier entry of the same key: that one waits for it.
+        let passed = self.begun(at).take_while(|(_, bucket)| bucket.summary.last < at).map(|(number, _)| number);
         for number in Vec::from_iter(passed) {
             let bucket = &self.buckets[&number];
             self.ahead.remove(&(bucket.summary.first, number));

@@ -247,7 +247,46 @@ fn the_next_owner_fetches_nothing_that_waits_and_hands_it_out_in_the_order_of_ti
     }
     let mut next = Owner::of(owner.durable);
     next.settle();
-    assert_eq!((next.fetched, next.index.waiting(), next.index.ledgers().len()), (0, 800, 40));
+    assert_eq!((next.fetched, next.index.waiting(0), next.index.ledgers().len()), (0, 800, 40));
+    let later = next.durable.log.iter().filter(|at_ms| **at_ms > 50).count();
+    assert!((later - 40..=later).contains(&next.index.waiting(50)), "each bucket may be off by a segment");
+    assert_eq!(next.index.waiting(100), 0, "what is overdue is a backlog");
     next.finish();
     assert!(next.sent.len() == 800 && next.sent.is_sorted_by_key(|entry| (next.durable.log[*entry], *entry)));
+}
+
+#[test]
+fn the_reader_waits_a_minute_for_buckets_that_cannot_be_opened_however_many() {
+    for is_answered in [true, false] {
+        let mut owner = Owner::of(Durable { named: (0..200).map(LedgerId).collect(), ..Durable::default() });
+        for _ in 0..60 {
+            assert!(owner.index.holds_reader_up());
+            for job in owner.index.jobs(BUCKET_ENTRIES).into_iter().filter(|_| is_answered) {
+                owner.perform(job, Some(1));
+            }
+            std::mem::take(&mut owner.answers).into_iter().for_each(|done| owner.hear(done));
+            owner.index.tick(&owner.durable);
+        }
+        assert!(!owner.index.holds_reader_up());
+    }
+}
+
+#[test]
+fn a_bucket_waits_for_one_that_encloses_it() {
+    let mut owner = Owner::default();
+    owner.durable.log = vec![10; 12];
+    for entries in [[1, 2, 3, 4, 5], [0, 8, 9, 10, 11]] {
+        let delay = |entry: usize| Delay { at_ms: 10, position: position(entry), key_hash: entry as u32 };
+        entries.into_iter().for_each(|entry| owner.index.insert(delay(entry)));
+        while let Some(job) = owner.index.jobs(BUCKET_ENTRIES).pop() {
+            owner.perform(job, None);
+            std::mem::take(&mut owner.answers).into_iter().for_each(|done| owner.hear(done));
+        }
+    }
+    owner.index.rewind();
+    owner.durable.now_ms = 10;
+    assert_eq!(owner.index.step_over(position(0), &owner.durable), position(6));
+    assert_eq!(owner.index.first_ms(), None, "1 would overtake 0");
+    owner.settle();
+    assert_eq!(owner.sent, [6, 7, 0, 1, 2, 3, 4, 5, 8, 9, 10, 11]);
 }

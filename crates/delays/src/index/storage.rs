@@ -25,6 +25,9 @@ const MAX_READS: usize = 16;
 /// So often a read fails before the log is read instead; once a tick, so a bookie may restart meanwhile.
 const READ_ATTEMPTS: u32 = 60;
 
+/// So long the reader waits for buckets to be opened, all together; what is not open by then is found in the log.
+const OPENING_TICKS: u32 = 60;
+
 /// Ticks before a write or a deletion is tried again.
 const PAUSE_TICKS: u32 = 5;
 
@@ -75,6 +78,7 @@ pub(super) struct Storage {
     /// The cursor names more than those.
     has_stale_names: bool,
     unopened: BTreeSet<LedgerId>,
+    opening_ticks: u32,
     stored: BTreeMap<LedgerId, Number>,
     /// To be deleted.
     obsolete: Vec<LedgerId>,
@@ -123,7 +127,8 @@ impl Index {
     pub fn jobs(&mut self, bucket_entries: usize) -> Vec<Job> {
         let mut jobs = Vec::new();
         self.store(bucket_entries, &mut jobs);
-        let unopened = self.storage.unopened.iter().map(|ledger| (*ledger, Job::Open(*ledger)));
+        let unopened =
+            self.storage.unopened.difference(&self.storage.resting).map(|ledger| (*ledger, Job::Open(*ledger)));
         let due = self.heads.iter().take(MAX_READS).take_while(|((at_ms, _), _)| *at_ms <= self.until_ms);
         let wanted = due.filter_map(|(_, number)| self.wanted_segment(*number));
         let loads = wanted.map(|(ledger, segment)| (ledger, Job::Load { ledger, segment }));
@@ -282,7 +287,7 @@ impl Storage {
     }
 
     pub(super) fn discard(&mut self) {
-        std::mem::take(&mut self.unopened).into_iter().for_each(|ledger| self.let_go(ledger));
+        self.give_up_opening();
         // The cursor may be about to go.
         self.pause_ticks = 0;
     }
@@ -290,6 +295,14 @@ impl Storage {
     pub(super) fn tick(&mut self) {
         self.resting.clear();
         self.pause_ticks = self.pause_ticks.saturating_sub(1);
+        self.opening_ticks += u32::from(!self.unopened.is_empty());
+        if self.opening_ticks >= OPENING_TICKS {
+            self.give_up_opening();
+        }
+    }
+
+    fn give_up_opening(&mut self) {
+        std::mem::take(&mut self.unopened).into_iter().for_each(|ledger| self.let_go(ledger));
     }
 
     fn tries_again<T>(&mut self, ledger: LedgerId, result: &Result<T, Failure>) -> bool {

@@ -64,8 +64,8 @@ impl Subscription {
     }
 
     /// Entries that wait for their time.
-    pub(crate) fn delayed(&self) -> usize {
-        self.delays.as_ref().map_or(0, |delayed| delayed.index.waiting())
+    pub(crate) fn delayed(&self, now_ms: u64) -> usize {
+        self.delays.as_ref().map_or(0, |delayed| delayed.index.waiting(now_ms))
     }
 
     pub(super) fn waits_for_index(&self) -> bool {

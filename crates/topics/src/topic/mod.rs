@@ -508,7 +508,9 @@ impl Topic {
     fn call_for_delayed(&mut self, turn: &Turn<'_>) {
         let next = self.consuming.subscriptions.values().filter_map(|one| one.delayed_due_ms()).min();
         let wait_ms = next.map(|due_ms| due_ms.saturating_sub(turn.now.unix_ms));
-        self.call_at(wait_ms.map(|wait_ms| turn.now.monotonic_ms + wait_ms));
+        // Calls cannot be taken back, and would pile up. Until it is near, each tick leads here again.
+        let near_ms = wait_ms.filter(|wait_ms| *wait_ms <= 2000 * MAX_TICKS_APART as u64);
+        self.call_at(near_ms.map(|wait_ms| turn.now.monotonic_ms + wait_ms));
     }
 
     /// Does what was put off until now.

@@ -124,7 +124,9 @@ impl Topic {
             .consuming
             .subscriptions
             .iter()
-            .map(|(name, subscription)| (name.to_string(), self.subscription_stats(subscription, &storage, detail)))
+            .map(|(name, subscription)| {
+                (name.to_string(), self.subscription_stats(subscription, &storage, detail, now))
+            })
             .collect();
         let slowest = self.slowest();
         let backlog_quota = self.quota_metrics(&storage, now);
@@ -206,8 +208,10 @@ impl Topic {
         subscription: &Subscription,
         storage: &Stats,
         detail: StatsDetail,
+        now: Now,
     ) -> SubscriptionStats {
         let backlog = self.readable_backlog(subscription.cursor);
+        let delayed = backlog.min(subscription.delayed(now.unix_ms) as u64);
         let mark_delete = self.ledger.mark_delete(subscription.cursor);
         let backlog_size = mark_delete.map_or(0, |position| bytes_behind(&storage.ledgers, position));
         let counters = subscription.counters;
@@ -239,8 +243,8 @@ impl Topic {
             msg_out_counter: counters.messages_out,
             // Entries, as in the original: a batch counts as one.
             msg_backlog: backlog,
-            msg_backlog_no_delayed: backlog.saturating_sub(subscription.delayed() as u64),
-            msg_delayed: backlog.min(subscription.delayed() as u64),
+            msg_backlog_no_delayed: backlog - delayed,
+            msg_delayed: delayed,
             backlog_size: if detail.backlog_size { backlog_size as i64 } else { -1 },
             blocked_subscription_on_unacked_msgs: subscription.is_blocked(),
             msg_in_replay: subscription.in_replay() as u64,
