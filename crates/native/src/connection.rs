@@ -41,6 +41,7 @@ use super::session::{Breach, Probe, Reading, Session, Tick};
 use super::slowness::{DOUBTFUL_MS, Look, STOPPED_MS, Slowness};
 use super::stream::Stream;
 use super::throttle::Throttle;
+use super::turnstile::Toll;
 use super::{Shared, replies};
 
 /// Requests of one connection that the broker works on at the same time; beyond, the connection is not read.
@@ -213,7 +214,11 @@ impl Connection {
         let span = info_span!("connection", cnx = %self.address);
         match self.serve().instrument(span.clone()).await {
             Ok(shard) => self.move_to(shard),
-            Err(reason) => self.leave(reason).instrument(span).await,
+            Err(reason) => {
+                self.leave(reason).instrument(span).await;
+                // Most of the work is in dropping it.
+                self.shared.turnstiles[self.lodging.shard()].pass(Toll::Plain).await;
+            }
         }
     }
 
@@ -279,13 +284,23 @@ impl Connection {
             self.encode_taken()?;
             self.serve_frames()?;
             self.encode_taken()?;
-            match self.wait().await {
+            let waited = if self.has_parts() {
+                self.wait().await
+            } else {
+                Arc::clone(&self.shared).turnstiles[self.lodging.shard()].in_turns(Toll::Plain, self.wait()).await
+            };
+            match waited {
                 Waited::Progress => {}
                 Waited::Tick => self.tick()?,
                 Waited::CredentialsEnd => self.ask_for_credentials()?,
                 Waited::Closed(reason) => return Err(reason),
             }
         }
+    }
+
+    /// Whether it has producers or consumers.
+    pub(super) fn has_parts(&self) -> bool {
+        !self.producers.slots.is_empty() || !self.consumers.slots.is_empty()
     }
 
     /// Answers now, before whatever shards may have left in the outbox.

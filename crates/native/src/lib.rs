@@ -31,6 +31,7 @@ mod stream;
 mod tests;
 mod texts;
 mod throttle;
+mod turnstile;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -44,6 +45,7 @@ use tokio::sync::{Notify, Semaphore};
 use self::listings::Listings;
 use self::lodging::Load;
 use self::session::Guard;
+use self::turnstile::Turnstile;
 
 pub use self::admission::ConnectionLimits;
 pub use self::budget::PublishBudget;
@@ -94,6 +96,7 @@ struct Shared {
     listings: Listings,
     /// By shard.
     loads: Box<[Mutex<Load>]>,
+    turnstiles: Box<[Turnstile]>,
     stopping: AtomicBool,
     live: Mutex<Live>,
     /// Told when the last connection has gone.
@@ -116,6 +119,7 @@ impl Shared {
             lookups: Arc::new(Semaphore::new(settings.max_concurrent_lookups.min(Semaphore::MAX_PERMITS))),
             listings: Listings::default(),
             loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
+            turnstiles: (0..broker.shards()).map(|_| Turnstile::new()).collect(),
             stopping: AtomicBool::new(false),
             live: Mutex::default(),
             all_gone: Notify::new(),

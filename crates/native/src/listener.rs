@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 use super::admission::Admission;
 use super::connection::Connection;
 use super::stream::Stream;
+use super::turnstile::Toll;
 use super::{NativeConfig, NativeStats, Shared};
 
 /// After `accept` failed (too many open files, mostly): time for connections to end.
@@ -165,6 +166,8 @@ impl Arrivals {
         let seat = self.admission.admit(remote.ip());
         let (shared, tls) = (Arc::clone(&self.shared), self.tls.clone());
         self.shared.broker.spawn_on(shard, move || async move {
+            let turnstile = &shared.turnstiles[shard];
+            turnstile.pass(Toll::Plain).await;
             let stream = match TcpStream::from_std(stream) {
                 Ok(stream) => stream,
                 Err(error) => return warn!(%remote, %error, "cannot serve a connection"),
@@ -183,7 +186,7 @@ impl Arrivals {
                     let secured = tokio::select! {
                         biased;
                         () = replaced => return debug!(%remote, "connection closed: its place was needed"),
-                        secured = Stream::secured(stream, &tls) => secured,
+                        secured = turnstile.in_turns(Toll::Handshake, Stream::secured(stream, &tls)) => secured,
                     };
                     match secured {
                         Ok(stream) => stream,

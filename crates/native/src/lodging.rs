@@ -63,6 +63,11 @@ impl Lodging {
         Self { home, shard: home, turns: 0, has_left_home: false }
     }
 
+    /// Where it lives now.
+    pub(super) fn shard(&self) -> usize {
+        self.shard
+    }
+
     /// To be called once per keepalive interval.
     pub(super) fn tick(&mut self) {
         self.has_left_home = false;
@@ -86,7 +91,7 @@ impl Connection {
     /// To be called once a turn: the shard on whose thread it is to go on, if not on this one.
     pub(super) fn better_thread(&mut self) -> Option<usize> {
         self.lodging.turns = (self.lodging.turns + 1) % LOOK_EVERY;
-        if self.lodging.turns > 0 || self.producers.slots.is_empty() && self.consumers.slots.is_empty() {
+        if self.lodging.turns > 0 || !self.has_parts() {
             return None;
         }
         let Some(shard) = self.shard_of_topics() else { return self.lodging.choose(None) };
