@@ -63,6 +63,8 @@ pub struct Compactor {
     due: BTreeMap<CompactionKind, Duration>,
     /// No merge outside of runs begins before.
     retry_at: Duration,
+    /// When crumbs are looked for again.
+    sweep_at: Duration,
     /// When sealed segments of the log were first seen; those that are strewn.
     seen: BTreeMap<SegmentId, Duration>,
     strewn: BTreeSet<SegmentId>,
@@ -92,6 +94,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest time between two looks at what there is to do.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+/// A segment of which less lives is merged without waiting for minor compaction. Cursors leave a few records in every one, long
+/// after its messages are gone.
+const CRUMBS: f64 = 0.01;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// What one entry costs in memory besides its bytes while it is merged.
 const PICK_BYTES: usize = 64;
 /// What an entry costs when it is only known where it is.
@@ -110,6 +116,7 @@ impl Compactor {
             run: None,
             due: BTreeMap::new(),
             retry_at: Duration::ZERO,
+            sweep_at: Duration::ZERO,
             seen: BTreeMap::new(),
             strewn: BTreeSet::new(),
         }
@@ -178,12 +185,20 @@ impl Compactor {
             }
             return Duration::ZERO;
         }
-        if strewn && may_retry && self.merge_strewn() {
+        if may_retry && self.sweep(now.monotonic) || strewn && may_retry && self.merge_strewn() {
             return Duration::ZERO;
         }
         let next = self.due.values().min().copied().into_iter().chain(at_once.then_some(self.retry_at));
         let wait = next.map(|due| due.saturating_sub(now.monotonic)).filter(|wait| !wait.is_zero()).min();
         wait.unwrap_or(LOOK_INTERVAL).min(LOOK_INTERVAL)
+    }
+
+    /// Whether a merge of crumbs has begun.
+    fn sweep(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.sweep_at && !self.is_held_back(CompactionKind::Minor);
+        let Some(minor) = self.config().minor.filter(|_| is_due) else { return false };
+        self.sweep_at = now + SWEEP_INTERVAL;
+        self.start_merge(Want::Crumbs(minor.threshold.min(CRUMBS)), false)
     }
 
     /// Whether automatic work of this kind must not begin now.

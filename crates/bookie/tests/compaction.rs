@@ -568,3 +568,24 @@ fn dead_segments_are_kept_for_what_is_expected_while_the_disk_can_afford_them() 
     core.settle();
     assert_eq!(kept(), 0);
 }
+
+#[test]
+fn a_few_records_do_not_keep_a_segment_until_the_next_compaction() {
+    let minor = CompactionConfig::default().minor;
+    for (minor, is_suspended, live_len, is_freed) in
+        [(minor, false, 100, true), (minor, false, 2000, false), (minor, true, 100, false), (None, false, 100, false)]
+    {
+        let disk = SimDisk::new(1);
+        let compaction = CompactionConfig { minor, rate: CompactionRate::Unlimited, ..CompactionConfig::default() };
+        let config = BookieConfig { segment_bytes: 8 << 20, commit_bytes: 1 << 20, compaction, ..config() };
+        let (mut core, mut compactor, _) = open_with(&disk, config);
+        core.reader().suspend_compaction(CompactionKind::Minor, is_suspended);
+        for entry in 0..90 {
+            add_all(&mut core, vec![add_op(1, entry, 100_000), add_op(2, entry, live_len)]);
+        }
+        delete(&mut core, 1).unwrap();
+        compact(&mut core, &mut compactor, 10);
+        assert_eq!(!disk.files().contains_key(Path::new("log/1.seg")), is_freed, "{minor:?} {is_suspended} {live_len}");
+        assert_eq!(read(&core, 2, 0).unwrap(), entry_bytes(2, 0, -1, live_len, 0));
+    }
+}

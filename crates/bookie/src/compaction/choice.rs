@@ -4,6 +4,9 @@ use crate::format::SegmentId;
 use crate::sorted::MAX_SOURCES;
 use crate::state::Tier;
 
+/// A segment with less to win waits for a periodic compaction, however little of it lives.
+const WORTH_SWEEPING_BYTES: u64 = 4 << 20;
+
 /// A sealed segment that is neither damaged nor in work.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct Candidate {
@@ -20,6 +23,8 @@ pub(super) struct Candidate {
 pub(super) enum Want<'a> {
     /// Segments whose live share is below.
     Below(f64),
+    /// Segments of the log whose live share is below, and so small that they need not wait for a periodic compaction.
+    Crumbs(f64),
     /// All of the log.
     Log,
     /// These, of the log.
@@ -60,12 +65,15 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Want<'_>, limits: Limits) ->
     all.retain(|candidate| candidate.live_bytes > 0);
     let is_wanted = |candidate: &Candidate| match want {
         Want::Below(threshold) => candidate.usage() < threshold,
+        Want::Crumbs(threshold) => candidate.tier == Tier::Log && candidate.gain(threshold) >= WORTH_SWEEPING_BYTES,
         Want::Log => candidate.tier == Tier::Log,
         Want::These(ids) => ids.contains(&candidate.id),
     };
     let (mut wanted, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_wanted);
     match want {
-        Want::Below(_) => wanted.sort_by(|a, b| a.usage().total_cmp(&b.usage()).then(a.id.cmp(&b.id))),
+        Want::Below(_) | Want::Crumbs(_) => {
+            wanted.sort_by(|a, b| a.usage().total_cmp(&b.usage()).then(a.id.cmp(&b.id)))
+        }
         Want::Log | Want::These(_) => wanted.sort_by_key(|candidate| candidate.id),
     }
     let mut chosen = Vec::new();
@@ -87,15 +95,20 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Want<'_>, limits: Limits) ->
         taken_bytes = take(candidate, &mut chosen);
     }
     // Without this the leftovers of many small merges would pile up. What is rewritten on this occasion is less than what is anyway.
-    if !chosen.is_empty() && matches!(want, Want::Below(_)) {
+    if !chosen.is_empty() && matches!(want, Want::Below(_) | Want::Crumbs(_)) {
         others.retain(|candidate| candidate.tier == Tier::Sorted && candidate.used_bytes < limits.small_bytes);
         others.sort_by_key(|candidate| (candidate.used_bytes, candidate.id));
         let mut small_bytes = 0;
         for candidate in &others {
-            small_bytes += candidate.live_bytes;
-            if small_bytes > taken_bytes {
+            let goes_along = match want {
+                // These merges are many: like the digits of a counter, their leftovers grow in size and not in number.
+                Want::Crumbs(_) => candidate.live_bytes <= 2 * (taken_bytes + small_bytes),
+                _ => small_bytes + candidate.live_bytes <= taken_bytes,
+            };
+            if !goes_along {
                 break;
             }
+            small_bytes += candidate.live_bytes;
             take(candidate, &mut chosen);
         }
     }
@@ -144,5 +157,7 @@ mod tests {
         check("1:30 s2:20 s3:5 s4:10 s9:90", below, limits, &[1, 3, 4]);
         check("1:60 s2:20 s3:5", below, limits, &[]);
         check("1:30 s3:5", Want::Log, limits, &[1]);
+        check("1:1 2:5 s3:2 s4:6 s5:19", Want::Crumbs(0.02), limits, &[1, 3, 4]);
+        check("2:5 s3:2", Want::Crumbs(0.02), limits, &[]);
     }
 }
