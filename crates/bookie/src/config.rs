@@ -19,7 +19,9 @@ pub struct BookieConfig {
     pub queue_bytes: usize,
     /// Requests that may wait for the log thread; an add beyond is refused.
     pub queue_requests: usize,
-    /// Bytes of commit blocks kept in memory for reads of fresh entries.
+    /// Whether [`Bookie::add_all_at_leisure`](crate::Bookie::add_all_at_leisure) may commit on its caller's thread.
+    pub lends_log: bool,
+    /// Bytes of commit blocks kept in memory for reads of fresh entries, while there are such reads.
     pub recent_bytes: usize,
     /// Bytes of index tables of sealed segments kept in memory for reads of old entries.
     pub index_cache_bytes: usize,
@@ -48,6 +50,7 @@ impl Default for BookieConfig {
             commit_bytes: 1 << 20,
             queue_bytes: 64 << 20,
             queue_requests: 100_000,
+            lends_log: true,
             recent_bytes: 8 << 20,
             index_cache_bytes: 8 << 20,
             read_ahead_bytes: 16 << 20,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{AddDone, AddOp, AddSink, BookieError, LedgerId, MasterKey};
 use bytes::Bytes;
-use disk::{BLOCK, Disk, DiskFile, SyncPoint};
+use disk::{AlignedBuf, BLOCK, Disk, DiskFile, SyncPoint};
 
 use crate::block::BlockPool;
 use crate::commit::{self, CommitBuffer};
@@ -201,6 +201,8 @@ pub struct BookieCore {
     pub(crate) trail: Trail,
     mode: Mode,
     spare: Arc<BlockPool>,
+    /// For writing ahead, until the log settles.
+    zeros: Option<AlignedBuf>,
     /// For statistics only; without one no times are taken.
     pub(crate) clock: Option<Clock>,
 }
@@ -258,6 +260,7 @@ impl BookieCore {
             trail: Trail::starting_at(1),
             mode: Mode::Writable,
             spare: Arc::default(),
+            zeros: None,
             clock: None,
         }
     }
@@ -578,6 +581,6 @@ mod tests {
             core.commit([Request::WriteLac { ledger: LedgerId(1), key: MasterKey([0; 20]), blob, done }]);
         }
         let recent = format!("{:?}", core.shared.state.read().recent);
-        assert_eq!(recent, "Recent { commits: [], bytes: 0 }");
+        assert_eq!(recent, "Recent { commits: [], bytes: 0, was_asked: false, wanted_for_bytes: 0 }");
     }
 }

@@ -33,6 +33,7 @@ mod index;
 pub mod inspect;
 mod open;
 mod reader;
+mod recent;
 mod scan;
 mod scrub;
 mod shell;

@@ -1,6 +1,6 @@
 //! What the log holds, in memory: ledgers, segments and who mentions whom. Plain data; no I/O, no locks.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bookkeeper_proto::{BookieError, EntryId, LedgerId, MasterKey};
@@ -10,6 +10,7 @@ use rustc_hash::FxHashMap;
 use crate::damage::{Content, DamagedRange, Suspects};
 use crate::format::{Alive, RECORD_HEAD_LEN, SegmentId, Stamp, StateRecord};
 use crate::index::{Location, OpenRun, SealedRun, Table};
+use crate::recent::Recent;
 use crate::sorted::{SortedHeader, sorted_name};
 
 /// No ledger of anybody: the log keeps a number in its explicit LAC. Nobody is told of it, and nobody misses a record of it.
@@ -224,34 +225,6 @@ impl Segment {
         let mut all = self.states.clone();
         all.extend(self.ledgers());
         all.into_iter().collect()
-    }
-}
-
-/// The last commit blocks, whole: reads of fresh entries are slices of them.
-#[derive(Debug, Default)]
-pub(crate) struct Recent {
-    /// Segment, offset in it, bytes; oldest first.
-    commits: VecDeque<(SegmentId, u64, Bytes)>,
-    bytes: usize,
-}
-
-impl Recent {
-    pub(crate) fn push(&mut self, segment: SegmentId, offset: u64, commit: Bytes, limit_bytes: usize) {
-        self.bytes += commit.len();
-        self.commits.push_back((segment, offset, commit));
-        while self.bytes > limit_bytes {
-            let Some((_, _, oldest)) = self.commits.pop_front() else { break };
-            self.bytes -= oldest.len();
-        }
-    }
-
-    pub(crate) fn get(&self, segment: SegmentId, location: Location) -> Option<Bytes> {
-        let record = u64::from(location.offset);
-        let behind = self.commits.partition_point(|(id, offset, _)| (*id, *offset) <= (segment, record));
-        let (id, offset, commit) = self.commits.get(behind.checked_sub(1)?)?;
-        let start = usize::try_from(record - offset).ok().filter(|_| *id == segment)? + RECORD_HEAD_LEN;
-        let end = start + location.len as usize;
-        (end <= commit.len()).then(|| commit.slice(start..end))
     }
 }
 

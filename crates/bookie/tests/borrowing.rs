@@ -73,6 +73,12 @@ fn large_adds_are_left_to_the_log_thread() {
 }
 
 #[test]
+fn it_can_be_switched_off() {
+    let config = BookieConfig { lends_log: false, ..BookieConfig::default() };
+    assert_eq!(until_borrowed(&Bookie::open(config, Arc::new(SimDisk::new(1))).unwrap().0, 100, 100, || {}), None);
+}
+
+#[test]
 fn what_is_posted_meanwhile_is_committed_next_however_long_it_takes() {
     for away in [Duration::ZERO, Duration::from_millis(60)] {
         let (bookie, (sink, told)) = (Arc::new(open(&SimDisk::new(1))), answers());

@@ -188,6 +188,7 @@ impl Storage {
             index_cache_bytes: budget.index_cache,
             // The broker asks for many entries at once.
             read_ahead_bytes: 0,
+            lends_log: keys.commit_on_io_threads,
             queue_bytes: budget.publish_buffer + (max_message_bytes as usize),
             compaction: config::compaction_config(keys, budget),
             ..BookieConfig::default()

@@ -307,6 +307,7 @@ impl<G: Ground> Shard<G> {
         let mut batch: Vec<Command> = Vec::new();
         let mut last_tick = self.ground.now().monotonic_ms;
         let mut last_turn = last_tick;
+        let mut was_at_leisure = false;
         // One timer for all turns: registering a new one in each of them wakes this thread's own poll every time.
         let mut alarm = pin!(self.ground.sleep(TICK));
         loop {
@@ -325,7 +326,8 @@ impl<G: Ground> Shard<G> {
                 Poll::Pending
             })
             .await;
-            if !has_waited {
+            // What was committed on this thread is answered at once: the connections had nothing to do before it.
+            if !has_waited && !was_at_leisure {
                 // Connections live on this thread, too: they get their turn even when the mailbox is never empty.
                 tokio::task::yield_now().await;
             }
@@ -342,7 +344,8 @@ impl<G: Ground> Shard<G> {
             for command in batch.drain(..) {
                 self.command(command, now);
             }
-            if has_waited && self.has_nothing_else_to_do() {
+            was_at_leisure = has_waited && self.has_nothing_else_to_do();
+            if was_at_leisure {
                 self.adds.send_at_leisure();
             } else {
                 self.adds.send();

@@ -152,7 +152,9 @@ fn record(binary: &str, run: Run) -> Result<(String, Duration), Failed> {
     let mut valgrind = std::process::Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--quiet", "--vgdb=no"]).args(profile::FORMAT);
     valgrind.arg(format!("--callgrind-out-file={}", counts.display())).arg(binary);
-    let mut server = Server::hulse(valgrind, &["numIOThreads=1".to_owned()])?;
+    // Else the clock would decide which thread commits.
+    let settings = ["numIOThreads=1", "journalCommitOnIoThreads=false"].map(str::to_owned);
+    let mut server = Server::hulse(valgrind, &settings)?;
     server.wait_until_healthy()?;
     let took = block_on(patiently("the messages", exchange(&server.address(), run)))?;
     server.stop()?;

@@ -435,7 +435,7 @@ impl BookieCore {
                 self.make_room(0, None);
             }
         }
-        self.keeps_free = false;
+        (self.keeps_free, self.zeros) = (false, None);
         self.pool_segments = self.shared.config.pool_segments;
         self.shrink_pool_to(0);
         {
@@ -478,7 +478,8 @@ impl BookieCore {
         let Some(writer) = &mut self.writer else { return };
         let from = writer.written_to.max(writer.end);
         let step = WRITE_AHEAD_STEP_BYTES.min(writer.file_bytes - from);
-        let written = has_space.then(|| writer.file.write_all_at(&AlignedBuf::zeroed(step as usize), from));
+        let zeros = self.zeros.get_or_insert_with(|| AlignedBuf::zeroed(WRITE_AHEAD_STEP_BYTES as usize));
+        let written = has_space.then(|| writer.file.write_all_at(&zeros[..step as usize], from));
         match written {
             Some(Ok(())) => {
                 writer.written_to = from + step;

@@ -173,7 +173,8 @@ impl Log {
 
     /// Whether the adds that wait take one small write and one quick sync, as far as anybody can know.
     fn is_quick_with(&self, waiting: &Waiting) -> bool {
-        (1..=BORROWED_FOR_REQUESTS).contains(&waiting.requests.len())
+        self.reader.shared.config.lends_log
+            && (1..=BORROWED_FOR_REQUESTS).contains(&waiting.requests.len())
             && waiting.bytes <= BORROWED_FOR_BYTES
             && self.quickness.is_quick()
             && self.core.takes_in_one_commit(&waiting.requests)

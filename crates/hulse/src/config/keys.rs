@@ -311,6 +311,7 @@ keys! {
     "advertisedAddress" advertised_address: Host = "", "host", "host that clients are told; empty: localhost if bound to loopback, else the bound address";
     "webSocketServiceEnabled" web_sockets: bool = "true", "", "producers, consumers and readers over WebSockets, below /ws of the HTTP port";
     "transactionCoordinatorEnabled" transactions: bool = "true", "", "clients may produce and acknowledge in transactions (the original: false)";
+    "journalCommitOnIoThreads" commit_on_io_threads: bool = "true", "", "a thread of clients with nothing else to do syncs a few messages itself, while syncs take less than a millisecond; false: it never waits for the disk (not in the original)";
     "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "", "files of the log of which less than this share lives are merged, often; 0 or less: never";
     "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "how often; 0 or -1: never";
     "minorCompactionMaxTimeMillis" minor_compaction_max_time_millis: i64 = "-1", "ms", "how long one such compaction begins further merges; -1: until it is done";

@@ -1,0 +1,76 @@
+//! The last commit blocks, whole: reads of fresh entries are slices of them.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use bytes::Bytes;
+
+use crate::format::{RECORD_HEAD_LEN, SegmentId};
+use crate::index::Location;
+
+/// What is kept while nobody reads. Memory that is used again soon is still in the processor's caches: that saves a tenth of the CPU.
+const UNREAD_BYTES: usize = 256 << 10;
+
+/// After a read the whole limit is used until it has been written so many times.
+const ROUNDS_AFTER_READ: usize = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct Recent {
+    /// Segment, offset in it, bytes; oldest first.
+    commits: VecDeque<(SegmentId, u64, Bytes)>,
+    bytes: usize,
+    was_asked: AtomicBool,
+    /// Until so many more bytes were committed, there are readers.
+    wanted_for_bytes: usize,
+}
+
+impl Recent {
+    pub(crate) fn push(&mut self, segment: SegmentId, offset: u64, commit: Bytes, limit_bytes: usize) {
+        if std::mem::take(self.was_asked.get_mut()) {
+            self.wanted_for_bytes = limit_bytes.saturating_mul(ROUNDS_AFTER_READ);
+        }
+        let limit_bytes = if self.wanted_for_bytes > 0 { limit_bytes } else { limit_bytes.min(UNREAD_BYTES) };
+        self.wanted_for_bytes = self.wanted_for_bytes.saturating_sub(commit.len());
+        self.bytes += commit.len();
+        self.commits.push_back((segment, offset, commit));
+        while self.bytes > limit_bytes {
+            let Some((_, _, oldest)) = self.commits.pop_front() else { break };
+            self.bytes -= oldest.len();
+        }
+    }
+
+    pub(crate) fn get(&self, segment: SegmentId, location: Location) -> Option<Bytes> {
+        self.was_asked.store(true, Relaxed);
+        let record = u64::from(location.offset);
+        let behind = self.commits.partition_point(|(id, offset, _)| (*id, *offset) <= (segment, record));
+        let (id, offset, commit) = self.commits.get(behind.checked_sub(1)?)?;
+        let start = usize::try_from(record - offset).ok().filter(|_| *id == segment)? + RECORD_HEAD_LEN;
+        let end = start + location.len as usize;
+        (end <= commit.len()).then(|| commit.slice(start..end))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn much_is_kept_only_while_somebody_reads() {
+        const LIMIT: usize = 1 << 20;
+        let (mut recent, block, mut offset) = (Recent::default(), Bytes::from(vec![0; 4096]), 0);
+        let mut write = |recent: &mut Recent, bytes: usize| {
+            for _ in 0..bytes / block.len() {
+                recent.push(SegmentId(1), offset, block.clone(), LIMIT);
+                offset += block.len() as u64;
+            }
+            recent.bytes
+        };
+        let at = |offset: usize| Location { offset: offset as u32, len: 100 };
+        assert_eq!(write(&mut recent, LIMIT), UNREAD_BYTES);
+        assert_eq!(recent.get(SegmentId(1), at(0)), None);
+        assert_eq!(write(&mut recent, LIMIT), LIMIT);
+        assert_eq!(recent.get(SegmentId(1), at(LIMIT)), Some(block.slice(..100)));
+        assert_eq!(write(&mut recent, 16 * LIMIT), LIMIT);
+        assert_eq!(write(&mut recent, 4096), UNREAD_BYTES);
+    }
+}
