@@ -189,7 +189,8 @@ fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    socket.listen(1024)?;
+    // Thousands of clients may come back at once. The system has a limit of its own (`net.core.somaxconn`).
+    socket.listen(16_384)?;
     Ok(socket.into())
 }
 

@@ -215,11 +215,24 @@ impl Connection {
         match self.serve().instrument(span.clone()).await {
             Ok(shard) => self.move_to(shard),
             Err(reason) => {
+                // Others have given their places up, which bound the open sockets.
+                let has_seat = !matches!(reason, CloseReason::Replaced);
                 self.leave(reason).instrument(span).await;
-                // Most of the work is in dropping it.
-                self.shared.turnstiles[self.lodging.shard()].pass(Toll::Plain).await;
+                if has_seat {
+                    self.close_parts();
+                    // Closing the socket is most of the work.
+                    self.shared.turnstiles[self.lodging.shard()].pass(Toll::Plain).await;
+                }
             }
         }
+    }
+
+    /// Producers and consumers close with their handles, after nobody listens any more.
+    fn close_parts(&mut self) {
+        self.outbox.close();
+        self.producers = Producers::default();
+        self.consumers = Consumers::default();
+        self.requests.clear();
     }
 
     fn move_to(mut self: Box<Self>, shard: usize) {
@@ -833,8 +846,7 @@ fn keepalive(period: Duration) -> Interval {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // Producers and consumers close with their handles, after nobody listens any more.
-        self.outbox.close();
+        self.close_parts();
         self.shared.listings.closed(&self.asker());
         self.shared.budget.release_frame(self.outbox.id(), self.charged + self.reserved);
         self.note_paused(false);

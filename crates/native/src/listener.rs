@@ -12,6 +12,7 @@ use std::time::Duration;
 use broker::door::Broker;
 use tls::ServerTls;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
@@ -24,6 +25,9 @@ use super::{NativeConfig, NativeStats, Shared};
 
 /// After `accept` failed (too many open files, mostly): time for connections to end.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// Sockets that were accepted and wait for their threads. Further ones wait in the system, and take no descriptor.
+const MAX_QUEUED: usize = 64;
 
 /// A port that listens already, and does not block.
 pub struct Port {
@@ -142,10 +146,11 @@ struct Arrivals {
 }
 
 async fn accept(listener: TcpListener, arrivals: Arrivals) {
-    loop {
+    let queue = Arc::new(Semaphore::new(MAX_QUEUED));
+    while let Ok(place) = Arc::clone(&queue).acquire_owned().await {
         match listener.accept().await {
             Ok((stream, remote)) => {
-                if let Err(error) = arrivals.hand_over(stream, remote) {
+                if let Err(error) = arrivals.hand_over(stream, remote, place) {
                     debug!(%remote, %error, "connection lost before it was served");
                 }
             }
@@ -158,8 +163,8 @@ async fn accept(listener: TcpListener, arrivals: Arrivals) {
 }
 
 impl Arrivals {
-    /// Moves the socket to the thread of its shard.
-    fn hand_over(&self, stream: TcpStream, remote: SocketAddr) -> io::Result<()> {
+    /// Moves the socket to the thread of its shard. `place`: among those that it has not looked at.
+    fn hand_over(&self, stream: TcpStream, remote: SocketAddr, place: OwnedSemaphorePermit) -> io::Result<()> {
         let shard = self.next_shard.fetch_add(1, SeqCst) % self.shared.broker.shards();
         stream.set_nodelay(true)?;
         let stream = stream.into_std()?;
@@ -168,6 +173,7 @@ impl Arrivals {
         self.shared.broker.spawn_on(shard, move || async move {
             let turnstile = &shared.turnstiles[shard];
             turnstile.pass(Toll::Plain).await;
+            drop(place);
             let stream = match TcpStream::from_std(stream) {
                 Ok(stream) => stream,
                 Err(error) => return warn!(%remote, %error, "cannot serve a connection"),

@@ -20,7 +20,7 @@ pub(super) struct Turnstile(Semaphore);
 pub(super) enum Toll {
     Plain = 1,
     /// A step of a TLS handshake.
-    Handshake = PER_ROUND as isize / 2,
+    Handshake = PER_ROUND as isize / 4,
 }
 
 impl Turnstile {
@@ -61,7 +61,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_crowd_that_is_woken_at_once_goes_on_a_few_at_a_time() {
-        for (toll, most) in [(Toll::Plain, 16), (Toll::Handshake, 2)] {
+        for (toll, most) in [(Toll::Plain, 16), (Toll::Handshake, 4)] {
             let (turnstile, through) = (Arc::new(Turnstile::new()), Arc::new(AtomicU32::new(0)));
             let (wake, waiting) = (watch::Sender::new(false), Arc::new(AtomicU32::new(0)));
             for _ in 0..1000 {
