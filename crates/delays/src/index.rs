@@ -103,9 +103,20 @@ impl Index {
 
     /// The reader has dealt with all before this position.
     pub fn pass(&mut self, at: Position) {
-        // A bucket may enclose another, and have an earlier entry of the same key: that one waits for it.
-        let passed = self.begun(at).take_while(|(_, bucket)| bucket.summary.last < at).map(|(number, _)| number);
-        for number in Vec::from_iter(passed) {
+        // Buckets that overlap are passed together: either may have an earlier entry of the other's keys.
+        let (mut passed, mut whole, mut end) = (Vec::new(), 0, None);
+        for (number, Bucket { summary, .. }) in self.begun(at) {
+            if end < Some(summary.first) {
+                whole = passed.len();
+            }
+            end = end.max(Some(summary.last));
+            if end >= Some(at) {
+                passed.truncate(whole);
+                break;
+            }
+            passed.push(number);
+        }
+        for number in passed {
             let bucket = &self.buckets[&number];
             self.ahead.remove(&(bucket.summary.first, number));
             self.heads.extend(bucket.head().map(|head| (head, number)));

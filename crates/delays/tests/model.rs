@@ -272,21 +272,23 @@ fn the_reader_waits_a_minute_for_buckets_that_cannot_be_opened_however_many() {
 }
 
 #[test]
-fn a_bucket_waits_for_one_that_encloses_it() {
-    let mut owner = Owner::default();
-    owner.durable.log = vec![10; 12];
-    for entries in [[1, 2, 3, 4, 5], [0, 8, 9, 10, 11]] {
-        let delay = |entry: usize| Delay { at_ms: 10, position: position(entry), key_hash: entry as u32 };
-        entries.into_iter().for_each(|entry| owner.index.insert(delay(entry)));
-        while let Some(job) = owner.index.jobs(BUCKET_ENTRIES).pop() {
-            owner.perform(job, None);
-            std::mem::take(&mut owner.answers).into_iter().for_each(|done| owner.hear(done));
+fn buckets_that_overlap_wait_for_each_other() {
+    for buckets in [[[1, 2, 3, 4, 5], [0, 8, 9, 10, 11]], [[0, 2, 3, 4, 5], [1, 8, 9, 10, 11]]] {
+        let mut owner = Owner::default();
+        owner.durable.log = vec![10; 12];
+        for entries in buckets {
+            let delay = |entry: usize| Delay { at_ms: 10, position: position(entry), key_hash: entry as u32 };
+            entries.into_iter().for_each(|entry| owner.index.insert(delay(entry)));
+            while let Some(job) = owner.index.jobs(BUCKET_ENTRIES).pop() {
+                owner.perform(job, None);
+                std::mem::take(&mut owner.answers).into_iter().for_each(|done| owner.hear(done));
+            }
         }
+        owner.index.rewind();
+        owner.durable.now_ms = 10;
+        assert_eq!(owner.index.step_over(position(0), &owner.durable), position(6));
+        assert_eq!(owner.index.first_ms(), None, "2 would overtake 0 or 1");
+        owner.settle();
+        assert_eq!(owner.sent, [6, 7, 0, 1, 2, 3, 4, 5, 8, 9, 10, 11]);
     }
-    owner.index.rewind();
-    owner.durable.now_ms = 10;
-    assert_eq!(owner.index.step_over(position(0), &owner.durable), position(6));
-    assert_eq!(owner.index.first_ms(), None, "1 would overtake 0");
-    owner.settle();
-    assert_eq!(owner.sent, [6, 7, 0, 1, 2, 3, 4, 5, 8, 9, 10, 11]);
 }
