@@ -268,6 +268,12 @@ impl Compactor {
         if let (Want::Below(_), Some(run)) = (want, &self.run) {
             candidates.retain(|candidate| candidate.id < run.end);
         }
+        if let Want::Crumbs(_) = want {
+            // One that was sealed early is mostly a hole, and takes no room.
+            let state = self.shared.state.read();
+            let was_filled = |id| state.segments.get(&id).is_some_and(|segment| segment.end > segment.file_bytes / 2);
+            candidates.retain(|candidate| candidate.tier == Tier::Sorted || was_filled(candidate.id));
+        }
         let chosen = choice::choose(candidates, want, self.limits());
         if chosen.is_empty() {
             return false;

@@ -35,7 +35,7 @@ pub const SYNC_SEGMENT_NAME: SyncPoint = SyncPoint("log-segment-name");
 /// Makes it durable that a file is no longer a segment before it is overwritten.
 pub const SYNC_FREED_NAME: SyncPoint = SyncPoint("log-freed-name");
 
-/// Called once, on the log thread; must not block.
+/// Called once, on the thread of the commit; must not block.
 pub type Done = Box<dyn FnOnce(Result<(), BookieError>) + Send>;
 
 /// What the log is asked for. Requests about one ledger take effect in the order in which they are posted.

@@ -325,7 +325,7 @@ impl BookieReader {
         Some(LogEnd { log, segment: generation.0, sequence: newest.last_sequence })
     }
 
-    /// Calls back once the log has gone on from `end`: at once if it has, else behind its next commit, on the log thread, so that `call` must
+    /// Calls back once the log has gone on from `end`: at once if it has, else behind its next commit, on the thread of the commit, so that `call` must
     /// not block. Only the last one who asked is called.
     pub fn call_when_past(&self, end: Option<LogEnd>, call: impl FnOnce() + Send + 'static) {
         *self.shared.at_next_commit.lock() = Some(Box::new(call));

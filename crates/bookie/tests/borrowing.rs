@@ -69,7 +69,11 @@ fn what_a_caller_commits_is_durable_when_it_is_answered() {
 
 #[test]
 fn large_adds_are_left_to_the_log_thread() {
-    assert_eq!(until_borrowed(&open(&SimDisk::new(1)), 64 << 10, 100, || {}), None);
+    for _ in 0..10 {
+        let bookie = open(&SimDisk::new(1));
+        until_borrowed(&bookie, 100, 100_000, || {}).unwrap();
+        assert_eq!(until_borrowed(&bookie, 64 << 10, 1, || {}), None);
+    }
 }
 
 #[test]

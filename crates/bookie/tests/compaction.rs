@@ -570,6 +570,21 @@ fn dead_segments_are_kept_for_what_is_expected_while_the_disk_can_afford_them() 
 }
 
 #[test]
+fn a_full_disk_gets_back_the_segments_that_an_earlier_process_kept() {
+    let disk = SimDisk::new(1);
+    let (mut core, _) = BookieCore::open(config(), Arc::new(disk.clone())).unwrap();
+    (0..100).for_each(|entry| drop(add(&mut core, 1, entry, 10_000).unwrap()));
+    core.expect(u64::MAX);
+    delete(&mut core, 1).unwrap();
+    let disk = disk.after_kill(0);
+    let (mut core, _) = BookieCore::open(config(), Arc::new(disk.clone())).unwrap();
+    disk.set_capacity_bytes(Some(disk.used_bytes()));
+    assert!(matches!(add(&mut core, 2, 0, 10_000), Err(BookieError::ReadOnly { .. })));
+    core.tick();
+    add(&mut core, 2, 0, 10_000).unwrap();
+}
+
+#[test]
 fn a_few_records_do_not_keep_a_segment_until_the_next_compaction() {
     let minor = CompactionConfig::default().minor;
     for (minor, is_suspended, live_len, is_freed) in

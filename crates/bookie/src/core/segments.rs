@@ -111,6 +111,8 @@ impl BookieCore {
     }
 
     pub(super) fn try_again(&mut self) {
+        // Also those that an earlier process has kept, which cannot be used without space.
+        self.expect(0);
         if self.writer.is_none() {
             match self.open_segment(true) {
                 Ok(()) => {}
