@@ -1,6 +1,7 @@
 """The index of delayed messages in the real server."""
 
 import pathlib
+import re
 import tarfile
 
 from waiting import Client
@@ -17,6 +18,8 @@ def test_a_folder_with_an_index_in_its_first_format_opens_whole(configured, tmp_
     assert sorted(overdue) == list(range(0, 44, 2))
     client.immediate_ms()
     assert (client.stats()["msgDelayed"], client.stats()["subscriptionProperties"]) == (22, {})
+    series = re.findall(r'^pulsar_subscription_(delayed|back_log_no_delayed)\{.*/golden".*\} (\d+)', client.server.get("/metrics/", raw=True), re.MULTILINE)
+    assert dict(series) == {"delayed": "22", "back_log_no_delayed": str(client.stats()["msgBacklogNoDelayed"])}
     off = {"active": False, "tickTime": 1000}
     assert client.server.call("POST", "/admin/v2/namespaces/public/default/delayedDelivery", off)[0] == 204
     assert sum(client.receive(22), []) == list(range(1, 44, 2))

@@ -413,6 +413,8 @@ pub struct SubscriptionMetrics {
     pub transactions: Option<(u64, u64)>,
     pub subscription: String,
     pub backlog: u64,
+    /// Of the backlog, what waits for its time.
+    pub delayed: u64,
     pub unacked: u64,
     pub consumers: u64,
     pub msg_out: u64,

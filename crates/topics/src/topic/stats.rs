@@ -319,7 +319,7 @@ impl Topic {
         let (messages_out, bytes_out) = self.out_counters();
         let [rate_in, throughput_in, rate_out, throughput_out] = self.measures.rates.per_second();
         let subscription_metrics: Vec<SubscriptionMetrics> =
-            self.consuming.subscriptions.values().map(|one| self.subscription_metrics(one, detail)).collect();
+            self.consuming.subscriptions.values().map(|one| self.subscription_metrics(one, detail, now)).collect();
         let mut producer_metrics = Vec::new();
         if detail.producers {
             producer_metrics.extend(self.publishing.producers.values().map(|producer| {
@@ -360,7 +360,13 @@ impl Topic {
         }
     }
 
-    fn subscription_metrics(&self, subscription: &Subscription, detail: MetricsDetail) -> SubscriptionMetrics {
+    fn subscription_metrics(
+        &self,
+        subscription: &Subscription,
+        detail: MetricsDetail,
+        now: Now,
+    ) -> SubscriptionMetrics {
+        let backlog = self.readable_backlog(subscription.cursor);
         let counters = subscription.counters;
         let [rate_out, throughput_out, rate_redeliver, ack_rate, rate_expired] = subscription.rates.per_second();
         let mut consumer_metrics = Vec::new();
@@ -385,7 +391,8 @@ impl Topic {
         SubscriptionMetrics {
             subscription: subscription.name.to_string(),
             transactions: subscription.holds.as_ref().map(|holds| holds.ends()),
-            backlog: self.readable_backlog(subscription.cursor),
+            backlog,
+            delayed: backlog.min(subscription.delayed(now.unix_ms) as u64),
             unacked: subscription.unacked(),
             consumers: subscription.consumers().len() as u64,
             msg_out: counters.messages_out,
