@@ -7,6 +7,7 @@
 //! 8 bytes a slot (offset u32, length u32); else *sparse*: 16 bytes (entry i64, offset u32, length u32), sorted.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use rustc_hash::FxHashMap;
@@ -99,17 +100,84 @@ impl Table {
         if bytes.len() != run.table_len() || stamp.checksum(bytes) != run.checksum {
             return None;
         }
+        Some(Table::of_slots(bytes, run, run.first))
+    }
+
+    /// The same for a part of the table.
+    pub(crate) fn decode_page(bytes: &[u8], run: &SealedRun, page: &Page) -> Option<Table> {
+        let is_sound = bytes.len() == page.len && crc32c::crc32c_append(page.before, bytes) == page.behind;
+        is_sound.then(|| Table::of_slots(bytes, run, page.first))
+    }
+
+    fn of_slots(bytes: &[u8], run: &SealedRun, first: EntryId) -> Table {
         let mut table = Table::default();
         let location = |bytes: &[u8]| Location { offset: read_u32(bytes, 0), len: read_u32(bytes, 4) };
         if run.is_dense() {
-            table.first = run.first.0;
+            table.first = first.0;
             table.slots = bytes.chunks_exact(8).map(location).collect();
         } else {
             for slot in bytes.chunks_exact(16) {
                 table.insert(EntryId(read_u64(slot, 0) as i64), location(&slot[8..]));
             }
         }
-        Some(table)
+        table
+    }
+}
+
+/// So much of a table is read for one entry.
+pub(crate) const PAGE_BYTES: usize = 8 << 10;
+
+/// A part of a table in the file that can be read and verified by itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Page {
+    pub(crate) first: EntryId,
+    /// In the file, in bytes.
+    pub(crate) at: u64,
+    pub(crate) len: usize,
+    /// The table's checksum as far as its beginning, and as far as its end.
+    before: u32,
+    behind: u32,
+}
+
+/// All pages of a table. The file has one checksum for the whole, so they are found in one pass over it.
+///
+/// Invariant: there is one at least, and they are in order.
+#[derive(Debug)]
+pub(crate) struct Pages(Vec<Page>);
+
+impl Pages {
+    /// `read` fills a buffer from an offset of the file, and answers how far. `None`: these are not the bytes that were written.
+    pub(crate) fn find(
+        run: &SealedRun,
+        stamp: &Stamp,
+        read: impl Fn(&mut [u8], u64) -> io::Result<usize>,
+    ) -> io::Result<Option<Pages>> {
+        let mut pages = Vec::with_capacity(run.table_len().div_ceil(PAGE_BYTES));
+        let mut stretch = vec![0; run.table_len().min(8 * PAGE_BYTES)];
+        let (mut done, mut checksum) = (0, stamp.checksum(&[]));
+        while done < run.table_len() {
+            let len = stretch.len().min(run.table_len() - done);
+            if read(&mut stretch[..len], run.table_at + done as u64)? < len {
+                return Ok(None);
+            }
+            for bytes in stretch[..len].chunks(PAGE_BYTES) {
+                let first = if run.is_dense() { run.first.0 + done as i64 / 8 } else { read_u64(bytes, 0) as i64 };
+                let (at, before) = (run.table_at + done as u64, checksum);
+                checksum = crc32c::crc32c_append(checksum, bytes);
+                pages.push(Page { first: EntryId(first), at, len: bytes.len(), before, behind: checksum });
+                done += bytes.len();
+            }
+        }
+        Ok((checksum == run.checksum && !pages.is_empty()).then_some(Pages(pages)))
+    }
+
+    /// The one that has the entry, if any has.
+    pub(crate) fn of(&self, entry: EntryId) -> Page {
+        self.0[self.0.partition_point(|page| page.first <= entry).saturating_sub(1)]
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        size_of_val(&*self.0) + 64
     }
 }
 
@@ -307,6 +375,33 @@ mod tests {
                     "{order:?} {entry}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_page_has_what_the_whole_table_has_and_is_verified_alone() {
+        let stamp = Stamp::new(1, SegmentId(2));
+        // Dense and sparse; ending with a page, within one, and behind what is read at once.
+        for (step, count) in [(1, 2048), (1, 9001), (3, 1024), (3, 4500)] {
+            let mut open = OpenRun::new();
+            for i in 0..count {
+                open.insert(EntryId(5 + i * step), EntryId::NONE, Location { offset: i as u32, len: 9 }, 25);
+            }
+            let runs = FxHashMap::from_iter([(LedgerId(3), open.clone())]);
+            let (mut file, _, summary) = encode(&stamp, 0, 8, &runs, Vec::new());
+            let run = summary.runs[&LedgerId(3)];
+            let find = |file: &[u8]| Pages::find(&run, &stamp, |buf, at| io::Read::read(&mut &file[at as usize..], buf));
+            let decode = |file: &[u8], page: Page| Table::decode_page(&file[page.at as usize..][..page.len], &run, &page);
+            let pages = find(&file).unwrap().unwrap();
+            let tables = BTreeMap::from_iter(pages.0.iter().map(|page| (page.first, decode(&file, *page).unwrap())));
+            for entry in (0..10 + count * step).map(EntryId) {
+                assert_eq!(tables[&pages.of(entry).first].get(entry), open.table.get(entry), "{step} {count} {entry}");
+            }
+            assert!(find(&file[..file.len() - 1]).unwrap().is_none());
+            *file.last_mut().unwrap() ^= 1;
+            assert!(find(&file).unwrap().is_none());
+            assert!(decode(&file, pages.of(run.last)).is_none());
+            assert!(decode(&file, pages.of(run.first)).is_some());
         }
     }
 

@@ -42,6 +42,7 @@ mod state;
 mod stats;
 mod storage;
 mod stretches;
+mod tables;
 
 pub use crate::commit_stats::CommitStats;
 pub use crate::compaction::{

@@ -10,7 +10,6 @@ use bookkeeper_proto::{BookieError, EntryHeader, EntryId, Fenced, LedgerId};
 use bytes::Bytes;
 use disk::{BLOCK, Disk, DiskFile, OpenMode};
 use parking_lot::{Mutex, RwLock};
-use rustc_hash::FxHashMap;
 
 use crate::BookieConfig;
 use crate::ahead::{ReadAhead, RecordPlace};
@@ -20,11 +19,12 @@ use crate::compaction::{CompactionKind, CompactionStatus, Control, Garbage};
 use crate::copying::KeptForCopies;
 use crate::format::{Kind, RECORD_HEAD_LEN, RecordHead, SegmentId, Stamp};
 use crate::gate::Gate;
-use crate::index::{Location, SealedRun, Table};
+use crate::index::{Location, PAGE_BYTES, Pages, SealedRun, Table};
 use crate::scan::scan;
 use crate::state::{Candidate, LogState, SharedTable, Tier, file_name};
 use crate::stats::{Counters, Stats};
 use crate::stretches::Stretches;
+use crate::tables::{Known, Tables};
 
 /// What the log thread and readers share.
 pub(crate) struct Shared {
@@ -58,48 +58,6 @@ struct OpenFile {
     segment: SegmentId,
     mode: OpenMode,
     file: Arc<dyn DiskFile>,
-}
-
-#[derive(Default)]
-struct Tables {
-    /// And whether it was used since it last could have been given up.
-    loaded: FxHashMap<TableKey, (SharedTable, bool)>,
-    /// The next to be given up first.
-    order: VecDeque<TableKey>,
-    bytes: usize,
-}
-
-type TableKey = (SegmentId, LedgerId);
-
-impl Tables {
-    fn get(&mut self, key: &TableKey) -> Option<SharedTable> {
-        let (table, is_used) = self.loaded.get_mut(key)?;
-        *is_used = true;
-        Some(table.clone())
-    }
-
-    fn insert(&mut self, key: TableKey, table: &SharedTable, limit_bytes: usize) {
-        if self.loaded.insert(key, (table.clone(), false)).is_some() {
-            return;
-        }
-        self.bytes += table.memory_bytes();
-        self.order.push_back(key);
-        while self.bytes > limit_bytes && self.loaded.len() > 1 {
-            let Some(oldest) = self.order.pop_front() else { break };
-            let is_used = self.loaded.get_mut(&oldest).is_some_and(|(_, is_used)| std::mem::take(is_used));
-            if is_used {
-                self.order.push_back(oldest);
-            } else {
-                self.remove(&oldest);
-            }
-        }
-    }
-
-    fn remove(&mut self, key: &TableKey) {
-        if let Some((table, _)) = self.loaded.remove(key) {
-            self.bytes -= table.memory_bytes();
-        }
-    }
 }
 
 const MAX_OPEN_FILES: usize = 64;
@@ -220,7 +178,7 @@ impl BookieReader {
         let mut bytes = place.len();
         // Whoever goes through a ledger finds most entries where the one before was, and needs no lock to look there. Should one have moved
         // since, reading it will tell.
-        let mut table = self.table_behind(ledger, &place);
+        let mut table = self.table_behind(ledger, first, &place);
         let mut places = vec![place];
         let mut next = first.next();
         while next <= last && bytes < max_bytes {
@@ -229,7 +187,7 @@ impl BookieReader {
                 Some(place) => place,
                 None => {
                     let Ok(place) = self.locate(ledger, next) else { break };
-                    table = self.table_behind(ledger, &place);
+                    table = self.table_behind(ledger, next, &place);
                     place
                 }
             };
@@ -243,10 +201,17 @@ impl BookieReader {
         places
     }
 
-    /// The index of the ledger in the sealed segment of that place, if it is in memory.
-    fn table_behind(&self, ledger: LedgerId, place: &Place) -> Option<(Stamp, SharedTable)> {
+    /// The index around the entry in the sealed segment of its place, if it is in memory.
+    fn table_behind(&self, ledger: LedgerId, entry: EntryId, place: &Place) -> Option<(Stamp, SharedTable)> {
         let Place::OnDisk(stamp, _) = place else { return None };
-        Some((*stamp, self.shared.tables.lock().get(&(stamp.generation, ledger))?))
+        Some((*stamp, self.table_at_hand(ledger, entry, stamp)?))
+    }
+
+    fn table_at_hand(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp) -> Option<SharedTable> {
+        match self.shared.tables.lock().find((stamp.generation, ledger), entry) {
+            Known::Table(table) => Some(table),
+            Known::Page(_) | Known::Nothing => None,
+        }
     }
 
     /// Entries from `first` on up to `last`, at least one, no more than `max_bytes` beyond the first. Stops before the first entry that
@@ -391,10 +356,7 @@ impl BookieReader {
         let (stamp, location) = match place {
             Candidate::InMemory(_) => return None,
             Candidate::At(stamp, location) => (stamp, *location),
-            Candidate::Ask(stamp, _) => {
-                let table = self.shared.tables.lock().get(&(stamp.generation, ledger))?;
-                (stamp, table.get(entry)?)
-            }
+            Candidate::Ask(stamp, _) => (stamp, self.table_at_hand(ledger, entry, stamp)?.get(entry)?),
         };
         self.shared.ahead.take(ledger, entry, (stamp.generation, location.offset))
     }
@@ -406,10 +368,10 @@ impl BookieReader {
                 Candidate::InMemory(bytes) => return Ok(Place::InMemory(bytes)),
                 Candidate::At(stamp, location) => return Ok(Place::OnDisk(stamp, location)),
                 Candidate::Ask(stamp, run) => {
-                    let table = self.table(ledger, &stamp, &run).map_err(|error| {
+                    let table = self.table(ledger, entry, &stamp, &run).map_err(|error| {
                         // Its segment may have been freed meanwhile, and its ledgers have moved before that.
                         let is_there = self.shared.place_of(stamp.generation).is_some();
-                        if is_there { Miss::Failed(error) } else { Miss::Moved }
+                        if is_there { Miss::Failed(self.failed(ledger, stamp.generation, &error)) } else { Miss::Moved }
                     })?;
                     if let Some(location) = table.get(entry) {
                         return Ok(Place::OnDisk(stamp, location));
@@ -540,7 +502,7 @@ impl BookieReader {
         }
     }
 
-    fn failed(&self, ledger: LedgerId, segment: SegmentId, error: &io::Error) -> BookieError {
+    pub(crate) fn failed(&self, ledger: LedgerId, segment: SegmentId, error: &io::Error) -> BookieError {
         let file = self.path(segment).display().to_string().into();
         BookieError::ReadFailed { ledger, file, detail: error.to_string().into() }
     }
@@ -572,17 +534,37 @@ impl BookieReader {
         Ok(file)
     }
 
-    pub(crate) fn table(&self, ledger: LedgerId, stamp: &Stamp, run: &SealedRun) -> Result<SharedTable, BookieError> {
+    /// A part of the run's table, or all of it: what has the entry, if the run has.
+    fn table(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp, run: &SealedRun) -> io::Result<SharedTable> {
         let key = (stamp.generation, ledger);
-        if let Some(table) = self.shared.tables.lock().get(&key) {
-            return Ok(table);
+        let read = |buf: &mut [u8], at| self.file(stamp.generation, OpenMode::Read)?.read_at(buf, at);
+        let known = self.shared.tables.lock().find(key, entry);
+        let page = match known {
+            Known::Table(table) => return Ok(table),
+            Known::Page(page) => Some(page),
+            Known::Nothing if run.table_len() <= PAGE_BYTES => None,
+            Known::Nothing => Pages::find(run, stamp, read)?.map(|pages| {
+                let page = pages.of(entry);
+                self.shared.tables.lock().keep_pages(key, pages);
+                page
+            }),
+        };
+        let mut part = None;
+        if let Some(page) = &page {
+            let mut bytes = [0; PAGE_BYTES];
+            let len = read(&mut bytes[..page.len], page.at)?;
+            part = Table::decode_page(&bytes[..len], run, page);
         }
-        let table = self.load_table(ledger, stamp, run);
-        let table = Arc::new(table.map_err(|error| self.failed(ledger, stamp.generation, &error))?);
-        self.shared.tables.lock().insert(key, &table, self.shared.config.index_cache_bytes);
+        let (page, table) = match part {
+            Some(part) => (page, Arc::new(part)),
+            // It is short, or damaged.
+            None => (None, Arc::new(self.load_table(ledger, stamp, run)?)),
+        };
+        self.shared.tables.lock().keep(key, page.as_ref(), table.clone());
         Ok(table)
     }
 
+    /// The whole table, from the file.
     pub(crate) fn load_table(&self, ledger: LedgerId, stamp: &Stamp, run: &SealedRun) -> io::Result<Table> {
         let file = self.file(stamp.generation, OpenMode::Read)?;
         let mut bytes = vec![0; run.table_len()];
@@ -611,6 +593,7 @@ impl Shared {
         Shared {
             ahead: ReadAhead::new(config.read_ahead_bytes / 2),
             stretches: Stretches::new(config.read_ahead_bytes / 2),
+            tables: Mutex::new(Tables::new(config.index_cache_bytes)),
             config,
             disk,
             sorted_disk,
@@ -625,7 +608,6 @@ impl Shared {
             gate: Gate::default(),
             files: Mutex::new(VecDeque::new()),
             blocks: Arc::default(),
-            tables: Mutex::new(Tables::default()),
         }
     }
 
@@ -676,10 +658,7 @@ impl Shared {
     pub(crate) fn forget_segment(&self, segment: SegmentId) {
         self.files.lock().retain(|open| open.segment != segment);
         self.stretches.forget(segment);
-        let mut tables = self.tables.lock();
-        let gone: Vec<TableKey> = tables.loaded.keys().filter(|(id, _)| *id == segment).copied().collect();
-        gone.iter().for_each(|key| tables.remove(key));
-        tables.order.retain(|(id, _)| *id != segment);
+        self.tables.lock().forget(segment);
     }
 }
 

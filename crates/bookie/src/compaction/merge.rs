@@ -352,10 +352,10 @@ impl Merge {
                 continue;
             }
             let table = match run {
-                Run::Open(table) => Arc::new(table),
+                Run::Open(table) => table,
                 Run::Sealed(run) => {
-                    let failed = |error| self.output_failed(io::Error::other(error));
-                    self.reader.table(ledger, &stamp, &run).map_err(failed)?
+                    let failed = |error| io::Error::other(self.reader.failed(ledger, stamp.generation, &error));
+                    self.reader.load_table(ledger, &stamp, &run).map_err(|error| self.output_failed(failed(error)))?
                 }
             };
             found.retain(|planned| !is_older(planned) || table.get(planned.entry).is_none());

@@ -1,0 +1,135 @@
+//! What is in memory of the indexes of sealed segments.
+//!
+//! A long table is kept by the page, so that a miss costs the same however many entries a segment has.
+
+use std::collections::VecDeque;
+use std::hash::Hash;
+
+use bookkeeper_proto::{EntryId, LedgerId};
+use rustc_hash::FxHashMap;
+
+use crate::format::SegmentId;
+use crate::index::{Page, Pages};
+use crate::state::SharedTable;
+
+/// The table of a ledger in a segment.
+pub(crate) type TableKey = (SegmentId, LedgerId);
+
+pub(crate) struct Tables {
+    /// Whole ones, and pages by their first entries.
+    tables: Cache<Option<EntryId>, SharedTable>,
+    /// Apart from those: to know them again takes a pass over the whole table.
+    pages: Cache<(), Pages>,
+}
+
+/// What is known about where an entry lies.
+pub(crate) enum Known {
+    /// The entry is in here, or not in the segment.
+    Table(SharedTable),
+    Page(Page),
+    Nothing,
+}
+
+impl Tables {
+    pub(crate) fn new(limit_bytes: usize) -> Tables {
+        Tables { tables: Cache::new(limit_bytes - limit_bytes / 8), pages: Cache::new(limit_bytes / 8) }
+    }
+
+    pub(crate) fn find(&mut self, key: TableKey, entry: EntryId) -> Known {
+        if let Some(whole) = self.tables.get(key, None) {
+            return Known::Table(whole.clone());
+        }
+        let Some(page) = self.pages.get(key, ()).map(|pages| pages.of(entry)) else { return Known::Nothing };
+        self.tables.get(key, Some(page.first)).cloned().map_or(Known::Page(page), Known::Table)
+    }
+
+    /// `page`: `None` if it is the whole table.
+    pub(crate) fn keep(&mut self, key: TableKey, page: Option<&Page>, table: SharedTable) {
+        let bytes = table.memory_bytes();
+        self.tables.insert(key, page.map(|page| page.first), table, bytes);
+    }
+
+    pub(crate) fn keep_pages(&mut self, key: TableKey, pages: Pages) {
+        let bytes = pages.memory_bytes();
+        self.pages.insert(key, (), pages, bytes);
+    }
+
+    pub(crate) fn forget(&mut self, segment: SegmentId) {
+        self.tables.forget(segment);
+        self.pages.forget(segment);
+    }
+}
+
+/// Gives up what was not used for longest, roughly, but never the last one.
+struct Cache<Part, V> {
+    kept: FxHashMap<(TableKey, Part), Kept<V>>,
+    /// The next to be given up first.
+    order: VecDeque<(TableKey, Part)>,
+    bytes: usize,
+    limit_bytes: usize,
+}
+
+struct Kept<V> {
+    value: V,
+    bytes: usize,
+    /// Since it last could have been given up.
+    is_used: bool,
+}
+
+impl<Part: Copy + Eq + Hash, V> Cache<Part, V> {
+    fn new(limit_bytes: usize) -> Self {
+        Cache { kept: FxHashMap::default(), order: VecDeque::new(), bytes: 0, limit_bytes }
+    }
+
+    fn get(&mut self, key: TableKey, part: Part) -> Option<&V> {
+        let kept = self.kept.get_mut(&(key, part))?;
+        kept.is_used = true;
+        Some(&kept.value)
+    }
+
+    fn insert(&mut self, key: TableKey, part: Part, value: V, bytes: usize) {
+        // Two readers may have missed it at once.
+        if self.kept.contains_key(&(key, part)) {
+            return;
+        }
+        self.bytes += bytes;
+        while self.bytes > self.limit_bytes
+            && let Some(oldest) = self.order.pop_front()
+        {
+            if self.kept.get_mut(&oldest).is_some_and(|kept| std::mem::take(&mut kept.is_used)) {
+                self.order.push_back(oldest);
+            } else {
+                self.bytes -= self.kept.remove(&oldest).map_or(0, |kept| kept.bytes);
+            }
+        }
+        self.kept.insert((key, part), Kept { value, bytes, is_used: false });
+        self.order.push_back((key, part));
+    }
+
+    fn forget(&mut self, segment: SegmentId) {
+        self.order.retain(|((id, _), _)| *id != segment);
+        self.bytes -= self.kept.extract_if(|((id, _), _), _| *id == segment).map(|(_, kept)| kept.bytes).sum::<usize>();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_used_stays_within_the_limit() {
+        let key = |segment| (SegmentId(segment), LedgerId(1));
+        let kept = |cache: &Cache<(), ()>| (cache.order.iter().map(|(key, ())| key.0.0).collect(), cache.bytes);
+        let mut cache = Cache::new(30);
+        for segment in [1, 2, 2, 3] {
+            cache.insert(key(segment), (), (), 10);
+        }
+        cache.get(key(1), ());
+        cache.insert(key(4), (), (), 10);
+        assert_eq!(kept(&cache), (vec![3, 1, 4], 30));
+        cache.forget(SegmentId(1));
+        assert_eq!(kept(&cache), (vec![3, 4], 20));
+        cache.insert(key(5), (), (), 99);
+        assert_eq!(kept(&cache), (vec![5], 99));
+    }
+}
