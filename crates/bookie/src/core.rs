@@ -236,13 +236,22 @@ impl BookieCore {
         disk: Arc<dyn Disk>,
         sorted_disk: Arc<dyn Disk>,
     ) -> Result<(BookieCore, Recovered), OpenError> {
+        BookieCore::open_with(config, disk, sorted_disk, &|| Ok(()))
+    }
+
+    pub(crate) fn open_with(
+        config: BookieConfig,
+        disk: Arc<dyn Disk>,
+        sorted_disk: Arc<dyn Disk>,
+        consent: open::Consent<'_>,
+    ) -> Result<(BookieCore, Recovered), OpenError> {
         config.check()?;
         let sorted_folder = config.sorted_folder.clone();
         let full_path = |path: &Path| match path.starts_with(&sorted_folder) {
             true => sorted_disk.full_path(path),
             false => disk.full_path(path),
         };
-        open::open(config, disk.clone(), sorted_disk.clone()).map_err(|error| error.with_paths(full_path))
+        open::open(config, disk.clone(), sorted_disk.clone(), consent).map_err(|error| error.with_paths(full_path))
     }
 
     pub(crate) fn new(shared: Arc<Shared>, log: u64) -> BookieCore {

@@ -132,14 +132,7 @@ impl Trail {
             self.complete_from = reach;
             self.ledgers.retain(|_, written| *written >= reach);
         }
-        let max = Self::max_listed(record_bytes);
-        if self.ledgers.len() > max {
-            let mut written: Vec<u64> = self.ledgers.values().copied().collect();
-            let (_, newest_left_out, _) = written.select_nth_unstable_by(max, |a, b| b.cmp(a));
-            let from = *newest_left_out + 1;
-            self.complete_from = from;
-            self.ledgers.retain(|_, written| *written >= from);
-        }
+        self.keep_newest(Self::max_listed(record_bytes));
         let mut listed: Vec<(LedgerId, u64)> =
             self.ledgers.iter().map(|(ledger, written)| (*ledger, *written)).collect();
         listed.sort_unstable();
@@ -150,6 +143,23 @@ impl Trail {
             bytes.extend_from_slice(&written.to_le_bytes());
         }
         bytes
+    }
+
+    /// For who goes through many commits, between two of them: forgets what no trail would list.
+    pub(crate) fn forget_surplus(&mut self) {
+        if self.ledgers.len() > 3 * MAX_LISTED {
+            self.keep_newest(MAX_LISTED);
+        }
+    }
+
+    fn keep_newest(&mut self, max: usize) {
+        if self.ledgers.len() > max {
+            let mut written: Vec<u64> = self.ledgers.values().copied().collect();
+            let (_, newest_left_out, _) = written.select_nth_unstable_by(max, |a, b| b.cmp(a));
+            let from = *newest_left_out + 1;
+            self.complete_from = self.complete_from.max(from);
+            self.ledgers.retain(|_, written| *written >= from);
+        }
     }
 
     /// `None`: this is not a trail.

@@ -22,6 +22,9 @@ pub enum OpenError {
     Missing { path: PathBuf },
     #[error("cannot start the log thread")]
     Thread { source: io::Error },
+    /// See [`Bookie::open_if`](crate::Bookie::open_if).
+    #[error("the log is not wanted any more")]
+    NotWanted,
 }
 
 impl OpenError {
@@ -32,7 +35,7 @@ impl OpenError {
             | OpenError::OtherVersion { path, .. }
             | OpenError::Foreign { path }
             | OpenError::Missing { path } => *path = full(path),
-            OpenError::SegmentBytes { .. } | OpenError::Thread { .. } => {}
+            OpenError::SegmentBytes { .. } | OpenError::Thread { .. } | OpenError::NotWanted => {}
         }
         self
     }

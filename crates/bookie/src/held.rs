@@ -71,7 +71,8 @@ impl BookieReader {
 
     fn load_runs(&self, ledger: LedgerId, to_load: &[InFile], runs: &mut Vec<EntryRun>) -> Result<(), BookieError> {
         for (stamp, run) in to_load {
-            let table = self.load_table(ledger, stamp, run).map_err(|error| self.failed(ledger, stamp.generation, &error))?;
+            let table =
+                self.load_table(ledger, stamp, run).map_err(|error| self.failed(ledger, stamp.generation, &error))?;
             runs.extend(runs_of(&table));
         }
         Ok(())

@@ -390,8 +390,10 @@ mod tests {
             let runs = FxHashMap::from_iter([(LedgerId(3), open.clone())]);
             let (mut file, _, summary) = encode(&stamp, 0, 8, &runs, Vec::new());
             let run = summary.runs[&LedgerId(3)];
-            let find = |file: &[u8]| Pages::find(&run, &stamp, |buf, at| io::Read::read(&mut &file[at as usize..], buf));
-            let decode = |file: &[u8], page: Page| Table::decode_page(&file[page.at as usize..][..page.len], &run, &page);
+            let find =
+                |file: &[u8]| Pages::find(&run, &stamp, |buf, at| io::Read::read(&mut &file[at as usize..], buf));
+            let decode =
+                |file: &[u8], page: Page| Table::decode_page(&file[page.at as usize..][..page.len], &run, &page);
             let pages = find(&file).unwrap().unwrap();
             let tables = BTreeMap::from_iter(pages.0.iter().map(|page| (page.first, decode(&file, *page).unwrap())));
             for entry in (0..10 + count * step).map(EntryId) {

@@ -88,10 +88,14 @@ struct Tail {
     announced: Vec<SegmentId>,
 }
 
+/// Asked before any file is changed; it may take its time.
+pub(crate) type Consent<'a> = &'a dyn Fn() -> Result<(), OpenError>;
+
 pub(crate) fn open(
     config: BookieConfig,
     disk: Arc<dyn Disk>,
     sorted_disk: Arc<dyn Disk>,
+    consent: Consent<'_>,
 ) -> Result<(BookieCore, Recovered), OpenError> {
     let folder = config.folder.clone();
     let failed = |tried: &'static str, path: &Path| {
@@ -131,7 +135,7 @@ pub(crate) fn open(
         found.push(Found { id: *id, file, file_bytes, header });
     }
 
-    let (sorted, max_sorted_id) = find_sorted(&config, &sorted_disk)?;
+    let (sorted, max_sorted_id) = find_sorted(&config, &sorted_disk, consent)?;
     if found.is_empty() && !sorted.is_empty() && !config.accept_damage {
         // A log that ever filled a segment has one.
         return Err(OpenError::Missing { path: folder.join(file_name(SegmentId(max_id.max(1)))) });
@@ -156,7 +160,7 @@ pub(crate) fn open(
         while let Some(loaded) = sorted.pop_if(|loaded| loaded.segment.age < next.id) {
             loaded.apply(&core, &superseded);
         }
-        tail = load(&mut core, &found, i, superseded.contains(&next.id), &mut recovered)?;
+        tail = load(&mut core, &found, i, superseded.contains(&next.id), consent, &mut recovered)?;
     }
     while let Some(loaded) = sorted.pop() {
         loaded.apply(&core, &superseded);
@@ -166,6 +170,7 @@ pub(crate) fn open(
     recovered.segments = found.len();
     recovered.sorted_segments = shared.state.read().alive().sorted.len();
     recovered.ledgers = shared.state.read().ledgers().count();
+    consent()?;
     Ok((core, recovered))
 }
 
@@ -211,6 +216,7 @@ fn load(
     all: &[Found],
     at: usize,
     is_superseded: bool,
+    consent: Consent<'_>,
     recovered: &mut Recovered,
 ) -> Result<Option<Tail>, OpenError> {
     let Found { id, file, file_bytes, header } = &all[at];
@@ -287,19 +293,6 @@ fn load(
     if let Some((offset, len)) = scanned.as_ref().and_then(|scanned| scanned.torn).filter(|_| is_newest) {
         recovered.torn = Some(Damage { path: path.clone(), offset, len });
     }
-    if action != Action::LoadIndex {
-        // After a kill without a crash the last commit can be read without being durable; nobody must be told of it before it is.
-        // A sync that failed before the kill may have left it readable and clean, so that syncing alone would do nothing: the same bytes
-        // are written over themselves. All commits before were synced before it began.
-        if let Some((offset, len)) = scanned.as_ref().and_then(|scanned| scanned.last_commit) {
-            let mut commit = AlignedBuf::zeroed(len);
-            // A file cut within the padding reads short; the padding is zero anyway.
-            file.read_at(&mut commit, offset).map_err(failed("read"))?;
-            file.write_all_at(&commit, offset).map_err(failed("write to"))?;
-        }
-        file.sync(SYNC_FOUND_COMMITS).map_err(failed("sync"))?;
-        recovered.scanned_segments += 1;
-    }
 
     let (entries, state_bytes) = scanned.as_ref().map_or((0, 0), |scanned| (scanned.entries, scanned.state_bytes));
     let tail = match (&scanned, header) {
@@ -318,7 +311,22 @@ fn load(
     if is_superseded {
         segment.role = Role::Superseded;
     }
+    let last_commit = scanned.as_ref().and_then(|scanned| scanned.last_commit);
     apply(core, segment, index.map(|(_, summary)| summary), scanned);
+    if action != Action::LoadIndex {
+        consent()?;
+        // After a kill without a crash the last commit can be read without being durable; nobody must be told of it before it is.
+        // A sync that failed before the kill may have left it readable and clean, so that syncing alone would do nothing: the same bytes
+        // are written over themselves. All commits before were synced before it began.
+        if let Some((offset, len)) = last_commit {
+            let mut commit = AlignedBuf::zeroed(len);
+            // A file cut within the padding reads short; the padding is zero anyway.
+            file.read_at(&mut commit, offset).map_err(failed("read"))?;
+            file.write_all_at(&commit, offset).map_err(failed("write to"))?;
+        }
+        file.sync(SYNC_FOUND_COMMITS).map_err(failed("sync"))?;
+        recovered.scanned_segments += 1;
+    }
 
     // Within a segment sequence numbers have no gap, whatever became of a commit of unknown outcome in the one before.
     core.next_sequence = match action {

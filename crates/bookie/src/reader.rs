@@ -251,7 +251,7 @@ impl BookieReader {
             return Err(state.absence(id, EntryId::NONE));
         };
         Ok(LastAddConfirmed {
-            explicit: ledger.explicit_lac.clone(),
+            explicit: ledger.explicit_lac.as_deref().cloned(),
             last_add_confirmed: ledger.lac(),
             last_entry: ledger.last,
         })

@@ -268,6 +268,7 @@ fn take(window: &mut Window<'_>, at: u64, commit: &Commit, scanned: &mut Scanned
             Kind::Trail => {}
         }
     }
+    scanned.trail.forget_surplus();
     scanned.end = round_up(at + u64::from(commit.header.len));
     scanned.last_commit = Some((at, (scanned.end - at) as usize));
     scanned.last_sequence = commit.header.sequence;

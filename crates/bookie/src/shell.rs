@@ -52,7 +52,24 @@ impl Bookie {
         disk: Arc<dyn Disk>,
         sorted_disk: Arc<dyn Disk>,
     ) -> Result<(Bookie, Recovered), OpenError> {
-        let (core, recovered) = BookieCore::open_on(config, disk, sorted_disk)?;
+        Bookie::start(BookieCore::open_on(config, disk, sorted_disk)?)
+    }
+
+    /// As [`Bookie::open`] for a log that is there, which is read at once, but not changed before `is_wanted` has answered. That may
+    /// block, and is asked more than once.
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub fn open_if(
+        config: BookieConfig,
+        disk: Arc<dyn Disk>,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(Bookie, Recovered), OpenError> {
+        let consent = || is_wanted().then_some(()).ok_or(OpenError::NotWanted);
+        Bookie::start(BookieCore::open_with(config, disk.clone(), disk, &consent)?)
+    }
+
+    fn start((core, recovered): (BookieCore, Recovered)) -> Result<(Bookie, Recovered), OpenError> {
         let reader = core.reader();
         let queue = Arc::new(Queue::new(&reader.shared.config));
         let compactor = core.compactor();

@@ -23,7 +23,8 @@ pub(crate) struct Ledger {
     pub(crate) key: Option<MasterKey>,
     pub(crate) fenced: bool,
     pub(crate) deleted: bool,
-    pub(crate) explicit_lac: Option<Bytes>,
+    /// Boxed: few ledgers have one.
+    pub(crate) explicit_lac: Option<Box<Bytes>>,
     /// The highest LAC in the headers of its entries.
     pub(crate) header_lac: EntryId,
     pub(crate) last: EntryId,
@@ -55,7 +56,7 @@ impl Ledger {
 
     /// The highest LAC known: explicit, or from the headers of the entries.
     pub(crate) fn lac(&self) -> EntryId {
-        let explicit = self.explicit_lac.as_deref().and_then(lac_of_blob);
+        let explicit = self.explicit_lac.as_deref().and_then(|blob| lac_of_blob(blob));
         explicit.map_or(self.header_lac, |lac| lac.max(self.header_lac))
     }
 
@@ -63,7 +64,7 @@ impl Ledger {
     pub(crate) fn record(&self, ledger: LedgerId) -> Option<StateRecord> {
         // Nobody asks for the key of a deleted ledger, so a mark can be written without it.
         let key = self.key.or(self.deleted.then_some(MasterKey([0; 20])))?;
-        let explicit_lac = self.explicit_lac.clone().filter(|_| !self.deleted);
+        let explicit_lac = self.explicit_lac.as_deref().cloned().filter(|_| !self.deleted);
         Some(StateRecord { ledger, key, fenced: self.fenced, deleted: self.deleted, explicit_lac })
     }
 }
@@ -217,14 +218,13 @@ impl Segment {
     }
 
     pub(crate) fn mentions(&self, ledger: LedgerId) -> bool {
-        self.states.contains(&ledger) || self.has_run(ledger)
+        self.has_run(ledger) || self.states.contains(&ledger)
     }
 
     /// All ledgers with a record in it.
     pub(crate) fn mentioned(&self) -> Vec<LedgerId> {
-        let mut all = self.states.clone();
-        all.extend(self.ledgers());
-        all.into_iter().collect()
+        let without_entries = self.states.iter().filter(|ledger| !self.has_run(**ledger));
+        self.ledgers().chain(without_entries).copied().collect()
     }
 }
 
@@ -266,9 +266,8 @@ impl LogState {
         alive.map(|(id, _)| *id)
     }
 
-    /// A state record of `segment` is durable. Records arrive in the order of the log.
+    /// The last state record of a ledger in a segment that was found at start, and is in `segments` already.
     pub(crate) fn apply_state(&mut self, segment: SegmentId, record: &StateRecord) {
-        self.mention(segment, record.ledger);
         let Some(ledger) = self.ledgers.get_mut(&record.ledger) else { return };
         if ledger.deleted && !record.deleted {
             // Somebody made a ledger of this name after the mark of the former one had become needless.
@@ -276,13 +275,10 @@ impl LogState {
         }
         ledger.key = Some(record.key);
         ledger.fenced = record.fenced;
-        ledger.explicit_lac.clone_from(&record.explicit_lac);
+        ledger.explicit_lac = record.explicit_lac.clone().map(Box::new);
         ledger.saved_in = Some(segment);
         if record.deleted {
             self.mark_deleted(record.ledger);
-        }
-        if let Some(segment) = self.segments.get_mut(&segment) {
-            segment.states.insert(record.ledger);
         }
     }
 
@@ -371,7 +367,9 @@ impl LogState {
     /// Adds a segment found at start; its runs and states are still to be applied.
     pub(crate) fn insert_segment(&mut self, segment: Segment) {
         let id = segment.stamp.generation;
-        for ledger in segment.mentioned() {
+        let mentioned = segment.mentioned();
+        self.ledgers.reserve(mentioned.len().saturating_sub(self.ledgers.len()));
+        for ledger in mentioned {
             self.ledgers.entry(ledger).or_insert_with(|| Ledger::new(None)).holders += 1;
         }
         self.segments.insert(id, segment);

@@ -9,6 +9,9 @@ use bookie_server::garbage::{Collector, GarbageConfig, GarbageError, LocalLedger
 use bookkeeper_proto::{BookieError, LedgerId};
 use ledger::BookieAccess;
 use metadata::MetadataStore;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use tracing::warn;
 
 /// The ledgers of the bookie in this process, deleted the way the broker deletes them.
@@ -30,7 +33,41 @@ impl LocalLedgers for Local {
 
 /// Deletes entries of ledgers that are proved dead, once, in the background after a start. One pass is enough: nobody else
 /// writes to this metadata store, so that its listing is never old.
-pub(crate) async fn collect(
+pub(crate) struct Collecting {
+    stop: oneshot::Sender<()>,
+    ended: JoinHandle<()>,
+}
+
+impl Collecting {
+    /// On a thread of its own: the store is read on the thread that asks, and this one has to accept clients.
+    pub(crate) fn begin(
+        bookie: Arc<Bookie>,
+        access: Arc<dyn BookieAccess>,
+        metadata: Arc<dyn MetadataStore>,
+        instance_id: String,
+    ) -> Self {
+        let (stop, stopped) = oneshot::channel();
+        let runtime = Handle::current();
+        let ended = tokio::task::spawn_blocking(move || {
+            runtime.block_on(async {
+                // The next start collects what is left.
+                tokio::select! {
+                    () = collect(bookie, access, metadata, instance_id) => {}
+                    _ = stopped => {}
+                }
+            });
+        });
+        Self { stop, ended }
+    }
+
+    pub(crate) async fn stop(self) {
+        drop(self.stop);
+        // A panic has been reported where it happened.
+        let _ = self.ended.await;
+    }
+}
+
+async fn collect(
     bookie: Arc<Bookie>,
     access: Arc<dyn BookieAccess>,
     metadata: Arc<dyn MetadataStore>,

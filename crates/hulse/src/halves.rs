@@ -15,9 +15,10 @@ use std::time::Duration;
 use bookie::{Bookie, BookieConfig, LogEnd};
 use bookkeeper_proto::{BookieError, EntryId, LedgerId, LedgerState};
 use bytes::Bytes;
-use disk::Disk;
+use disk::{Disk, OpenMode};
 use ledger::{LedgerError, Ledgers};
 use metadata::{EmbeddedStore, Expected, MetadataError, MetadataStore, Mode, Witness};
+use parking_lot::Mutex;
 use rand::SeedableRng;
 use thiserror::Error;
 use tokio::sync::oneshot;
@@ -28,6 +29,9 @@ use crate::process::now_ms;
 
 /// Where the metadata store keeps what it knows about the log: number, newest segment and last commit, in decimal.
 const NODE: &str = "/hulse/log";
+
+/// Some ten thousand topics.
+const LARGE_STORE_BYTES: u64 = 8 << 20;
 
 /// Which losses the operator has accepted.
 #[derive(Clone, Copy, Debug, Default)]
@@ -102,15 +106,38 @@ pub(crate) async fn open(
     accepted: Accepted,
 ) -> Result<(Arc<EmbeddedStore>, Arc<Bookie>), OpenError> {
     let mismatch = |source| OpenError::Mismatch { folder: root.to_owned(), source: Box::new(source) };
-    let clock: metadata::Clock = Arc::new(now_ms);
-    let metadata = Arc::new(EmbeddedStore::open(Arc::clone(&disk), Path::new("metadata"), clock, Mode::Threaded)?);
+    let log = BookieConfig { accept_damage: accepted.log, ..log };
+    // A store that is refused leaves the log as it was. The lock is held while the store is opened.
+    let has_store = Mutex::new(false);
+    let open_log = || Bookie::open_if(log.clone(), Arc::clone(&disk), || *has_store.lock());
+    let (metadata, opened_log) = std::thread::scope(|threads| {
+        let mut is_open = has_store.lock();
+        // Without a thread it is opened afterwards.
+        let beside = takes_long(&*disk).then(|| std::thread::Builder::new().spawn_scoped(threads, open_log).ok());
+        let metadata = EmbeddedStore::open(Arc::clone(&disk), Path::new("metadata"), Arc::new(now_ms), Mode::Threaded);
+        *is_open = metadata.is_ok();
+        drop(is_open);
+        (metadata, beside.flatten().map(|log| log.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
+    });
+    let metadata = Arc::new(metadata?);
     // Knows ledgers, reads none.
     let catalogue = Ledgers::new(metadata.clone(), Vec::new(), Default::default(), rand::rngs::StdRng::from_os_rng());
     check_log_is_there(&*disk, root, &*metadata, &catalogue, accepted).await.map_err(mismatch)?;
-    let (bookie, recovered) = Bookie::open(BookieConfig { accept_damage: accepted.log, ..log }, disk)?;
+    let (bookie, recovered) = opened_log.unwrap_or_else(open_log)?;
     found::report(&recovered, "subscriptions stop where messages may be missing");
     check(&bookie, &metadata, &catalogue, accepted).await.map_err(mismatch)?;
     Ok((metadata, Arc::new(bookie)))
+}
+
+/// Whether there are both, and so much of them that they are better opened side by side.
+fn takes_long(disk: &dyn Disk) -> bool {
+    let store = disk.open(Path::new("metadata/metadata.db"), OpenMode::Read).and_then(|file| file.len());
+    store.is_ok_and(|bytes| bytes >= LARGE_STORE_BYTES)
+        && disk.list(Path::new("log")).is_ok_and(|names| has_segment(&names))
+}
+
+fn has_segment(names: &[String]) -> bool {
+    names.iter().any(|name| name.ends_with(".seg"))
 }
 
 /// From now on the log is told of each commit of the metadata store. What a node founds before it serves needs that not: nobody counts
@@ -179,7 +206,7 @@ async fn find_log(
     ledgers: &Ledgers,
 ) -> Result<(), MismatchError> {
     let names = disk.list(Path::new("log"));
-    if names.as_ref().is_ok_and(|names| names.iter().any(|name| name.ends_with(".seg"))) {
+    if names.as_ref().is_ok_and(|names| has_segment(names)) {
         return Ok(());
     }
     let no_log = || MismatchError::NoLog { folder: root.join("log") };

@@ -121,8 +121,7 @@ async fn serve(args: &Args, serving: &Serving, keys: &Standalone, offer: &Offer)
     front.announce(&format!("data      {}", args.data_dir.display()));
     let (bookie, access) = (Arc::clone(&storage.bookie), Arc::clone(&storage.access));
     let following = tokio::spawn(halves::follow(Arc::clone(&bookie), storage.metadata.clone(), halves::LOOK));
-    let collecting =
-        tokio::spawn(garbage::collect(bookie, access, storage.metadata.clone(), storage.instance_id.clone()));
+    let collecting = garbage::Collecting::begin(bookie, access, storage.metadata.clone(), storage.instance_id.clone());
 
     let data =
         Running { root: args.data_dir.clone(), metadata: storage.metadata.clone(), log: storage.bookie.reader() };
@@ -138,7 +137,7 @@ async fn serve(args: &Args, serving: &Serving, keys: &Standalone, offer: &Offer)
     if let Some(control) = control {
         control.stop().await;
     }
-    collecting.abort();
+    collecting.stop().await;
     following.abort();
     front.stop().await;
     storage.close().await;

@@ -28,6 +28,9 @@ pub(super) enum Record {
     Sorted(Vec<SegmentId>),
 }
 
+/// Room is made at once for so many requests of a commit.
+const EXPECTED_STEPS: usize = 1024;
+
 /// One commit in the making.
 #[derive(Default)]
 pub(super) struct Plan {
@@ -96,6 +99,8 @@ impl BookieCore {
         let all: usize = requests.iter().map(Request::record_bytes).sum();
         self.make_room(least, for_entries.then_some(all.min(self.shared.config.commit_bytes).max(least)));
 
+        plan.steps.reserve(requests.len().min(EXPECTED_STEPS));
+        plan.records.reserve(requests.len().min(EXPECTED_STEPS));
         let shared = self.shared.clone();
         let mut state = shared.state.write();
         while let Some(request) = requests.front() {
@@ -124,7 +129,11 @@ impl BookieCore {
                 Request::WriteLac { ledger, key, blob, done } => {
                     let is_sound = (16..=MAX_LAC_BLOB_LEN).contains(&blob.len());
                     let result = if is_sound {
-                        let change = |ledger: &mut Ledger| ledger.explicit_lac.replace(blob.clone()) != Some(blob);
+                        let change = |ledger: &mut Ledger| {
+                            // A copy: a slice would keep the whole buffer that it came in.
+                            ledger.explicit_lac.replace(Box::new(Bytes::copy_from_slice(&blob))).as_deref()
+                                != Some(&blob)
+                        };
                         self.decide_change(&mut state, ledger, key, change, &mut plan)
                     } else {
                         Err(bad_request(ledger, "explicit LAC: expected 16 to 1024 bytes"))
@@ -265,7 +274,8 @@ fn call(ledger: LedgerId, result: Result<(), BookieError>, done: Done) -> Step {
 pub(super) fn answer(steps: Vec<Step>, commit: Option<&Bytes>, error: Option<&WriteError>) {
     let mut sinks: Vec<(Arc<dyn AddSink>, Vec<AddDone>)> = Vec::new();
     let mut calls = Vec::new();
-    for step in steps {
+    let mut steps = steps.into_iter();
+    while let Some(step) = steps.next() {
         let (done, sink) = match step {
             Step::Added { op, sink, at } => {
                 let start = at + RECORD_HEAD_LEN;
@@ -288,7 +298,12 @@ pub(super) fn answer(steps: Vec<Step>, commit: Option<&Bytes>, error: Option<&Wr
         };
         match sinks.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &sink)) {
             Some((_, batch)) => batch.push(done),
-            None => sinks.push((sink, vec![done])),
+            None => {
+                // Mostly there is one sink.
+                let mut batch = Vec::with_capacity(if sinks.is_empty() { steps.len() + 1 } else { 1 });
+                batch.push(done);
+                sinks.push((sink, batch));
+            }
         }
     }
     for (sink, batch) in sinks {

@@ -112,7 +112,7 @@ impl BookieCore {
 
     pub(super) fn try_again(&mut self) {
         // Also those that an earlier process has kept, which cannot be used without space.
-        self.expect(0);
+        self.keep_at_most(0);
         if self.writer.is_none() {
             match self.open_segment(true) {
                 Ok(()) => {}
@@ -408,9 +408,14 @@ impl BookieCore {
     /// So many bytes are likely to come soon. Dead segments are kept for them, up to a tenth of what is free on the disk: their blocks
     /// need no zeros written ahead, and no work of the file system.
     pub fn expect(&mut self, bytes: u64) {
-        let BookieConfig { segment_bytes, pool_segments, .. } = self.shared.config;
         let affordable = self.shared.disk.available_bytes().unwrap_or(0) / 10;
-        self.pool_segments = pool_segments.max((bytes.min(affordable) / segment_bytes) as usize);
+        self.keep_at_most(bytes.min(affordable));
+    }
+
+    /// Of dead segments, or as many as are configured if that is more.
+    fn keep_at_most(&mut self, bytes: u64) {
+        let BookieConfig { segment_bytes, pool_segments, .. } = self.shared.config;
+        self.pool_segments = pool_segments.max((bytes / segment_bytes) as usize);
         if self.free.len() > self.pool_segments {
             self.shrink_pool_to(self.pool_segments);
         }

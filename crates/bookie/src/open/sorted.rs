@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use disk::{AlignedBuf, BLOCK, Disk, DiskFile, OpenMode};
 
-use super::{SYNC_FOUND_SORTED_NAMES, apply, read_index};
+use super::{Consent, SYNC_FOUND_SORTED_NAMES, apply, read_index};
 use crate::core::BookieCore;
 use crate::damage::{DamagedRange, Suspects};
 use crate::format::{FORMAT_VERSION, HeaderError, SegmentId, Stamp};
@@ -36,7 +36,11 @@ pub(super) struct LoadedSorted {
 }
 
 /// The files of the sorted tier, and the highest id among them, unfinished ones included. What a merge did not finish is removed.
-pub(super) fn find_sorted(config: &BookieConfig, disk: &Arc<dyn Disk>) -> Result<(Vec<FoundSorted>, u64), OpenError> {
+pub(super) fn find_sorted(
+    config: &BookieConfig,
+    disk: &Arc<dyn Disk>,
+    consent: Consent<'_>,
+) -> Result<(Vec<FoundSorted>, u64), OpenError> {
     let folder = &config.sorted_folder;
     let failed = |tried: &'static str, path: &Path| {
         let path = path.to_owned();
@@ -63,6 +67,7 @@ pub(super) fn find_sorted(config: &BookieConfig, disk: &Arc<dyn Disk>) -> Result
             }
             (Ok(id), "unfinished") => {
                 max_id = max_id.max(id);
+                consent()?;
                 // Should it come back after a crash, it is removed then.
                 if let Err(error) = disk.remove(&path) {
                     tracing::warn!(file = %path.display(), %error, "cannot remove what a merge did not finish");

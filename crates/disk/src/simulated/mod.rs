@@ -97,6 +97,7 @@ struct State {
     faults: BTreeMap<u64, Fault>,
     capacity_bytes: Option<u64>,
     written_bytes: u64,
+    read_bytes: u64,
 }
 
 #[derive(Clone)]
@@ -124,6 +125,7 @@ impl SimDisk {
             faults: BTreeMap::new(),
             capacity_bytes: None,
             written_bytes: 0,
+            read_bytes: 0,
         })))
     }
 
@@ -219,6 +221,11 @@ impl SimDisk {
     /// Bytes written since the disk was made.
     pub fn written_bytes(&self) -> u64 {
         self.0.lock().written_bytes
+    }
+
+    /// Bytes asked for by reads since the disk was made.
+    pub fn read_bytes(&self) -> u64 {
+        self.0.lock().read_bytes
     }
 
     /// Operations so far; the next one has this number.

@@ -168,8 +168,9 @@ impl DiskFile for SimFile {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         self.check_alignment(buf, offset)?;
-        let state = self.disk.0.lock();
+        let mut state = self.disk.0.lock();
         state.alive()?;
+        state.read_bytes += buf.len() as u64;
         Ok(state.content(self.inode)?.read(buf, offset))
     }
 

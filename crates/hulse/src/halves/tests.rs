@@ -3,9 +3,8 @@ use std::io::{self, Write};
 use std::sync::mpsc;
 
 use bookkeeper_proto::{AddDone, AddOp, AddSink, EntryBuf, EntryHeader, MasterKey, Seat};
-use disk::simulated::SimDisk;
+use disk::simulated::{Op, SimDisk};
 use disk::{BLOCK, OpenMode};
-use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -153,6 +152,30 @@ fn every_change_of_one_half_is_missed_in_an_older_copy_of_it() {
     let text = refusal(&mixed);
     assert!(text.contains("it is an older copy") && text.contains("--accept-log-loss"), "{text}");
     Node::start(&disk, Accepted::default()).unwrap();
+}
+
+#[test]
+fn large_halves_are_opened_side_by_side_and_compared_all_the_same() {
+    let disk = SimDisk::new(0);
+    let node = Node::start(&disk, Accepted::default()).unwrap();
+    let ledger = node.make_ledger();
+    while !takes_long(&disk) {
+        node.put(&format!("/large-{}", disk.op_count()), &"x".repeat(900_000));
+    }
+    let older = disk.after_kill(0);
+    let added = node.add(ledger, 0);
+    node.put("/policy", "new");
+    let node = Node::start(&disk.after_kill(0), Accepted::default()).unwrap();
+    assert_eq!(node.bookie.reader().read(ledger, EntryId(0)).unwrap(), added);
+
+    let mixed = disk.after_kill(0);
+    restore(&mixed, "metadata", &older);
+    assert!(refusal(&mixed).contains("lacks the last 1 of its commits"));
+
+    let foreign = disk.after_kill(0);
+    foreign.flip_bit(Path::new("metadata/metadata.db"), 0, 0).unwrap();
+    assert!(refusal(&foreign).contains("is not a metadata store"));
+    assert!(foreign.ops().iter().all(|op| matches!(op, Op::SyncDir(..) | Op::CreateDir(_))), "{:?}", foreign.ops());
 }
 
 #[test]

@@ -1,0 +1,69 @@
+//! Ledgers with more entries in a segment than the cache of indexes holds.
+
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod common;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bookie::{BookieConfig, BookieCore};
+use bookkeeper_proto::{BookieError, EntryId, LedgerId};
+use common::{add_all, add_op, config, entry_bytes, read};
+use disk::simulated::SimDisk;
+use disk::{Disk, OpenMode};
+
+/// Of each ledger. They fill two segments, and a part of a third.
+const ENTRIES: i64 = 40_000;
+
+fn open(disk: &SimDisk) -> BookieCore {
+    let config = BookieConfig { segment_bytes: 2 << 20, index_cache_bytes: 32 << 10, read_ahead_bytes: 0, ..config() };
+    BookieCore::open(config, Arc::new(disk.clone())).unwrap().0
+}
+
+/// Ledger 1 has every entry, ledger 2 every third.
+fn written() -> SimDisk {
+    let disk = SimDisk::new(0);
+    let ops = (0..ENTRIES).flat_map(|entry| [add_op(1, entry, 1), add_op(2, 3 * entry, 1)]);
+    assert!(add_all(&mut open(&disk), ops.collect()).iter().all(Result::is_ok));
+    disk
+}
+
+fn check(core: &BookieCore, entry: i64) {
+    assert_eq!(read(core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1, 0));
+    assert_eq!(read(core, 2, 3 * entry).unwrap(), entry_bytes(2, 3 * entry, 3 * entry - 1, 1, 0));
+    assert!(matches!(read(core, 2, 3 * entry + 1), Err(BookieError::NoEntry { .. })), "{entry}");
+}
+
+fn all_over() -> impl Iterator<Item = i64> {
+    (0..200).map(|step| step * 17_011 % ENTRIES)
+}
+
+#[test]
+fn a_read_anywhere_takes_one_page_of_the_index() {
+    let disk = written();
+    let core = open(&disk);
+    all_over().for_each(|entry| check(&core, entry));
+    for entry in all_over() {
+        let before = disk.read_bytes();
+        read(&core, 1, entry).unwrap();
+        assert!(disk.read_bytes() - before < 9 << 10, "{} bytes for entry {entry}", disk.read_bytes() - before);
+    }
+    let in_a_row = core.reader().read_many(LedgerId(1), EntryId(0), EntryId(ENTRIES - 1), usize::MAX).unwrap();
+    assert!(in_a_row.into_iter().eq((0..ENTRIES).map(|entry| entry_bytes(1, entry, entry - 1, 1, 0))));
+}
+
+#[test]
+fn a_damaged_page_hides_nothing_whether_it_was_known_before_or_not() {
+    let (disk, first) = (written(), Path::new("log/1.seg"));
+    let known = open(&disk);
+    all_over().for_each(|entry| check(&known, entry));
+    // The index is the last thing before the footer; 4 000 slots of ledger 2 lie here.
+    let mut bytes = vec![0; (2 << 20) - disk::BLOCK];
+    disk.open(first, OpenMode::Read).unwrap().read_at(&mut bytes, 0).unwrap();
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64;
+    (1..4000).for_each(|slot| disk.flip_bit(first, end - 16 * slot, 0).unwrap());
+    all_over().for_each(|entry| check(&known, entry));
+    let fresh = open(&disk.after_kill(0));
+    all_over().for_each(|entry| check(&fresh, entry));
+}
