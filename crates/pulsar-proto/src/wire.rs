@@ -49,7 +49,8 @@ impl<'a> Reader<'a> {
     }
 
     /// The next field, or `None` at the end of the message.
-    #[inline]
+    // Called, it hands the field over through memory, which takes longer than reading it.
+    #[inline(always)]
     pub fn next_field(&mut self) -> Result<Option<Field<'a>>, WireError> {
         if self.rest.is_empty() {
             return Ok(None);
@@ -66,28 +67,41 @@ impl<'a> Reader<'a> {
                 let len = self.varint()?;
                 Value::Bytes(self.take(usize::try_from(len).map_err(|_| WireError::Truncated)?)?)
             }
-            3 => self.skip_group(number).map(|()| Value::Other)?,
+            3 => {
+                *self = self.clone().behind_group(number)?;
+                Value::Other
+            }
             5 => self.take(4).map(|_| Value::Other)?,
             _ => return Err(WireError::BadKey),
         };
         Ok(Some(Field { number, value }))
     }
 
-    #[inline]
+    #[inline(always)]
     fn varint(&mut self) -> Result<u64, WireError> {
+        let value;
+        (value, self.rest) = match self.rest {
+            [byte @ ..0x80, rest @ ..] => (u64::from(*byte), rest),
+            bytes => Self::long_varint(bytes)?,
+        };
+        Ok(value)
+    }
+
+    /// With the bytes behind it.
+    #[inline]
+    fn long_varint(bytes: &[u8]) -> Result<(u64, &[u8]), WireError> {
         let mut value = 0u64;
-        for (index, byte) in self.rest.iter().take(10).enumerate() {
+        for (index, byte) in bytes.iter().take(10).enumerate() {
             value |= u64::from(byte & 0x7f) << (7 * index);
             if byte & 0x80 == 0 {
                 // The tenth byte holds one bit of 64; more would not fit.
                 if index == 9 && *byte > 1 {
                     return Err(WireError::LongVarint);
                 }
-                self.rest = &self.rest[index + 1..];
-                return Ok(value);
+                return Ok((value, &bytes[index + 1..]));
             }
         }
-        Err(if self.rest.len() < 10 { WireError::Truncated } else { WireError::LongVarint })
+        Err(if bytes.len() < 10 { WireError::Truncated } else { WireError::LongVarint })
     }
 
     #[inline]
@@ -98,7 +112,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Skips an (obsolete) group, nested ones included, without recursion: depth is only a list of numbers to close.
-    fn skip_group(&mut self, number: u32) -> Result<(), WireError> {
+    #[cold]
+    fn behind_group(mut self, number: u32) -> Result<Self, WireError> {
         let mut open = vec![number];
         while let Some(innermost) = open.last().copied() {
             let key = self.varint()?;
@@ -116,7 +131,7 @@ impl<'a> Reader<'a> {
                 _ => return Err(WireError::BadKey),
             }
         }
-        Ok(())
+        Ok(self)
     }
 }
 
