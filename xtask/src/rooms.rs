@@ -12,6 +12,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("heap", &[]),
     ("disk", &[]),
     ("checksum", &[]),
+    ("few", &[]),
     ("seats", &[]),
     ("rates", &[]),
     ("http-port", &["tls", "seats", "rates"]),
@@ -29,7 +30,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("ledger", &["tls", "bookkeeper-proto", "metadata"]),
     ("auto-recovery", &["bookkeeper-proto", "metadata", "ledger"]),
     ("shell", &["disk", "bookkeeper-proto", "metadata", "bookie", "ledger", "auto-recovery"]),
-    ("managed-ledger", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger"]),
+    ("managed-ledger", &["few", "pulsar-proto", "bookkeeper-proto", "metadata", "ledger"]),
     ("policies", &["pulsar-proto"]),
     ("access", &["pulsar-proto", "policies"]),
     ("compaction", &["pulsar-proto"]),
@@ -41,6 +42,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "topics",
         &[
+            "few",
             "pulsar-proto",
             "bookkeeper-proto",
             "ledger",

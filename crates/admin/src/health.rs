@@ -44,7 +44,7 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
         payload,
         payload_crc,
         is_chunk: false,
-        is_transactional: false,
+        transaction: None,
     });
     let mut answers = Vec::new();
     let result = loop {

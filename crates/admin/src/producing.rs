@@ -234,7 +234,7 @@ async fn send(producer: &ProducerHandle, outbox: &Outbox, messages: Vec<Built>, 
             payload_crc: block.verify().expect("its checksum was just made"),
             payload: block.into_bytes(),
             is_chunk: false,
-            is_transactional: false,
+            transaction: None,
         });
         let waits = index == 0 || index + 1 == count || !<[_]>::is_empty(&rates);
         while waits && outcomes.len() <= index {

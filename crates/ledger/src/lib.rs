@@ -46,5 +46,6 @@ pub use open_ledger::{OpenLedger, WriteError};
 pub use recovery::{Recovery, RecoveryEffect, RecoveryError, RecoveryEvent};
 pub use seats::{Seats, Succession, Successor, Vacancies};
 pub use writer::{
-    AddError, EnsembleChange, LedgerWriter, NewAdd, NotOpen, OnFailure, Quorums, WriterEffect, WriterEvent,
+    AddError, EnsembleChange, LedgerWriter, NewAdd, NotOpen, OnFailure, Quorums, WriterEffect, WriterEffects,
+    WriterEvent,
 };

@@ -75,7 +75,7 @@ pub struct LedgerWriter {
     state: State,
     members: Members,
     /// What the last bookie that failed said, or the one whose answer ended the writer.
-    cause: Option<BookieError>,
+    cause: Option<Box<BookieError>>,
     /// Sent and not yet confirmed, in the order of their ids.
     pending: VecDeque<PendingAdd>,
     next_entry: EntryId,
@@ -176,6 +176,17 @@ pub enum WriterEffect {
         last_entry: EntryId,
         length: u64,
     },
+}
+
+/// Takes a writer's effects, in their order.
+pub trait WriterEffects {
+    fn push(&mut self, effect: WriterEffect);
+}
+
+impl WriterEffects for Vec<WriterEffect> {
+    fn push(&mut self, effect: WriterEffect) {
+        Vec::push(self, effect);
+    }
 }
 
 impl From<AddDone> for WriterEvent {
@@ -284,7 +295,7 @@ impl LedgerWriter {
 
     /// Why the writer ended before it was closed; `None`: it did not.
     pub fn failure(&self) -> Option<&BookieError> {
-        self.cause.as_ref().filter(|_| matches!(self.state, State::Sealing | State::Fenced))
+        self.cause.as_deref().filter(|_| matches!(self.state, State::Sealing | State::Fenced))
     }
 
     /// Gives back room that is kept for adds to come.
@@ -301,7 +312,7 @@ impl LedgerWriter {
     ///
     /// # Errors
     /// [`NotOpen`]: nothing was sent; the entry belongs into another ledger.
-    pub fn add(&mut self, add: NewAdd<'_>, out: &mut Vec<WriterEffect>) -> Result<EntryId, NotOpen> {
+    pub fn add(&mut self, add: NewAdd<'_>, out: &mut impl WriterEffects) -> Result<EntryId, NotOpen> {
         if self.state != State::Open {
             return Err(NotOpen { ledger: self.ledger });
         }
@@ -336,13 +347,13 @@ impl LedgerWriter {
         // None at all: successors are on their way, and get it from what is pending.
         if let Some(first) = seats.next() {
             let op = AddOp { ledger, entry, key, recovery: false, bytes, owner, seat: first };
-            out.extend(seats.map(|seat| WriterEffect::Send(AddOp { seat, ..op.clone() })));
+            seats.for_each(|seat| out.push(WriterEffect::Send(AddOp { seat, ..op.clone() })));
             out.push(WriterEffect::Send(op));
         }
         Ok(entry)
     }
 
-    pub fn on_event(&mut self, event: WriterEvent, out: &mut Vec<WriterEffect>) {
+    pub fn on_event(&mut self, event: WriterEvent, out: &mut impl WriterEffects) {
         match (self.state, event) {
             (State::Open | State::Closing, WriterEvent::Added { seat, entry, result: Ok(stored) }) => {
                 if let Some(position) = self.members.position_of(seat) {
@@ -356,7 +367,7 @@ impl LedgerWriter {
                 self.state = State::Fenced;
                 // Their fate is up to the new owner's recovery: "outcome unknown", never "not written".
                 let ledger = self.ledger;
-                self.cause = Some(BookieError::Fenced { ledger });
+                self.cause = Some(Box::new(BookieError::Fenced { ledger }));
                 self.fail_pending(|entry| AddError::Fenced { ledger, entry }, out);
             }
             (State::Open | State::Closing, WriterEvent::Added { seat, entry, result: Err(error) }) => {
@@ -369,7 +380,7 @@ impl LedgerWriter {
                     OnFailure::ReplaceWhenNeeded => self.failed(position, entry, &error),
                     OnFailure::Seal | OnFailure::Replace => 1 << position,
                 };
-                self.cause = Some(error);
+                self.cause = Some(Box::new(error));
                 if gone != 0 {
                     self.vacate(gone);
                     self.find_successors(true, out);
@@ -388,7 +399,7 @@ impl LedgerWriter {
                 if failed_meanwhile {
                     self.find_successors(true, out);
                 } else if !self.members.can_serve(self.quorums) {
-                    let error = self.cause.take().unwrap_or(BookieError::Gone { ledger: self.ledger });
+                    let error = self.cause.take().map_or(BookieError::Gone { ledger: self.ledger }, |cause| *cause);
                     self.end(error, out);
                 }
             }
@@ -460,7 +471,7 @@ impl LedgerWriter {
     }
 
     /// Confirms what is complete. Readers trust everything up to LAC, so a complete entry still waits for those before it.
-    fn confirm(&mut self, out: &mut Vec<WriterEffect>) {
+    fn confirm(&mut self, out: &mut impl WriterEffects) {
         // A successor's part of the ledger begins behind the LAC of when it was asked for, and is complete only if it gets all.
         if self.members.is_changing() {
             return;
@@ -477,14 +488,14 @@ impl LedgerWriter {
         }
     }
 
-    fn find_successors(&mut self, is_first_try: bool, out: &mut Vec<WriterEffect>) {
+    fn find_successors(&mut self, is_first_try: bool, out: &mut impl WriterEffects) {
         if let Some(positions) = self.members.begin_change() {
             let first_entry = self.last_confirmed.next();
             out.push(WriterEffect::ChangeEnsemble(EnsembleChange { first_entry, positions, is_first_try }));
         }
     }
 
-    fn send_pending(&self, position: usize, seat: Seat, out: &mut Vec<WriterEffect>) {
+    fn send_pending(&self, position: usize, seat: Seat, out: &mut impl WriterEffects) {
         for add in &self.pending {
             if self.quorums.write_set(add.entry).any(|member| member == position) {
                 let bytes = add.again.clone().expect("kept where bookies are replaced");
@@ -501,24 +512,24 @@ impl LedgerWriter {
     }
 
     /// Everything is confirmed.
-    fn close(&mut self, out: &mut Vec<WriterEffect>) {
+    fn close(&mut self, out: &mut impl WriterEffects) {
         self.state = State::Sealing;
         self.cause = None;
         out.push(self.seal());
     }
 
-    fn end(&mut self, cause: BookieError, out: &mut Vec<WriterEffect>) {
+    fn end(&mut self, cause: BookieError, out: &mut impl WriterEffects) {
         self.state = State::Sealing;
         let ledger = self.ledger;
         self.fail_pending(|entry| AddError::OutcomeUnknown { ledger, entry, source: cause.clone() }, out);
-        self.cause = Some(cause);
+        self.cause = Some(Box::new(cause));
         out.push(self.seal());
     }
 
-    fn fail_pending(&mut self, error: impl Fn(EntryId) -> AddError, out: &mut Vec<WriterEffect>) {
-        let failed =
-            |add: PendingAdd| WriterEffect::Failed { entry: add.entry, owner: add.owner, error: error(add.entry) };
-        out.extend(self.pending.drain(..).map(failed));
+    fn fail_pending(&mut self, error: impl Fn(EntryId) -> AddError, out: &mut impl WriterEffects) {
+        for add in self.pending.drain(..) {
+            out.push(WriterEffect::Failed { entry: add.entry, owner: add.owner, error: error(add.entry) });
+        }
     }
 
     fn seal(&self) -> WriterEffect {

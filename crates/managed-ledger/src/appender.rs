@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bookkeeper_proto::{AddDone, BookieError, DigestType, EntryId, EntryView, LedgerId};
 use bytes::Bytes;
-use ledger::{LedgerWriter, NewAdd, NewLedger, Seats, Succession, WriterEffect, WriterEvent};
+use ledger::{LedgerWriter, NewAdd, NewLedger, Seats, Succession, WriterEffect, WriterEffects, WriterEvent};
 
 use crate::effect::{Effect, Effects, Now};
 use crate::task::{Purpose, Task, Work};
@@ -16,7 +16,6 @@ pub(crate) struct Appender {
     writer: LedgerWriter,
     seats: Seats,
     digest: DigestType,
-    scratch: Vec<WriterEffect>,
     /// Monotonic milliseconds: when successors are looked for again.
     retry_at: u64,
     /// When readers elsewhere are told of the LAC again, if nothing was added meanwhile.
@@ -46,15 +45,7 @@ impl Answer {
 
 impl Appender {
     pub(crate) fn new(NewLedger { writer, seats }: NewLedger, digest: DigestType) -> Appender {
-        Appender {
-            writer,
-            seats,
-            digest,
-            scratch: Vec::new(),
-            retry_at: 0,
-            tell_lac_at: 0,
-            next_entry_then: EntryId(0),
-        }
+        Appender { writer, seats, digest, retry_at: 0, tell_lac_at: 0, next_entry_then: EntryId(0) }
     }
 
     pub(crate) fn ledger(&self) -> LedgerId {
@@ -84,15 +75,10 @@ impl Appender {
         owner: u64,
         out: &mut Effects,
     ) -> EntryId {
-        self.scratch.reserve_exact(1);
+        let (ledger, digest) = (self.writer.ledger(), self.digest);
+        let mut out = Translating { ledger, digest, seats: &self.seats, out, confirmed: never_confirms };
         let add = NewAdd { prefix, payload, payload_crc, owner };
-        let entry = self.writer.add(add, &mut self.scratch).expect("a failed writer is given up at once");
-        for effect in self.scratch.drain(..) {
-            if let WriterEffect::Send(op) = effect {
-                out.push(Effect::Append { bookie: self.seats.at(op.seat).clone(), op });
-            }
-        }
-        entry
+        self.writer.add(add, &mut out).expect("a failed writer is given up at once")
     }
 
     /// Takes an answer; `confirmed` gets the entries that are now written, in order, without header and digest.
@@ -103,27 +89,24 @@ impl Appender {
         &mut self,
         answer: Answer,
         out: &mut Effects,
-        confirmed: impl FnMut(EntryId, Bytes),
+        confirmed: impl FnMut(EntryId, Bytes, &mut Effects),
     ) -> Result<(), BookieError> {
         let event = match answer {
             Answer::Added(done) => done.into(),
             Answer::Succession { succession, .. } => self.seats.take(succession),
         };
-        self.writer.on_event(event, &mut self.scratch);
-        self.perform(out, confirmed)
+        self.on_event(event, out, confirmed)
     }
 
     pub(crate) fn shrink(&mut self) {
         self.writer.shrink();
-        self.scratch.shrink_to_fit();
     }
 
     /// Looks for successors again, now and then, while there are too few bookies.
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
         if self.writer.has_vacancies() && self.retry_at <= now.monotonic_ms {
             self.retry_at = now.monotonic_ms + RETRY_MS;
-            self.writer.on_event(WriterEvent::Retry, &mut self.scratch);
-            self.perform(out, |_, _| unreachable!("time confirms nothing")).expect("time ends no ledger");
+            self.on_event(WriterEvent::Retry, out, never_confirms).expect("time ends no ledger");
         }
     }
 
@@ -135,33 +118,54 @@ impl Appender {
         self.tell_lac_at = now.monotonic_ms + interval.as_millis() as u64;
         let next_entry = self.writer.next_entry();
         if std::mem::replace(&mut self.next_entry_then, next_entry) == next_entry {
-            self.writer.on_event(WriterEvent::TellLac, &mut self.scratch);
-            self.perform(out, |_, _| unreachable!("telling confirms nothing")).expect("telling ends no ledger");
+            self.on_event(WriterEvent::TellLac, out, never_confirms).expect("telling ends no ledger");
         }
     }
 
-    fn perform(&mut self, out: &mut Effects, mut confirmed: impl FnMut(EntryId, Bytes)) -> Result<(), BookieError> {
-        let ledger = self.writer.ledger();
-        for effect in self.scratch.drain(..) {
-            match effect {
-                WriterEffect::Send(op) => out.push(Effect::Append { bookie: self.seats.at(op.seat).clone(), op }),
-                WriterEffect::Confirmed { entry, bytes, .. } => {
-                    let view = EntryView::parse(bytes, self.digest).expect("the bookie committed what it was given");
-                    confirmed(entry, view.payload());
-                }
-                WriterEffect::ChangeEnsemble(change) => {
-                    let work = Work::ReplaceBookies(self.seats.vacancies(&change));
-                    out.push(Effect::Run(Task { purpose: Purpose::Ensemble(ledger), work }));
-                }
-                WriterEffect::TellLac(lac) => {
-                    let work = Work::TellLac(self.seats.lac_news(lac));
-                    out.push(Effect::Run(Task { purpose: Purpose::Cleanup, work }));
-                }
-                WriterEffect::Failed { .. } | WriterEffect::Seal { .. } => {}
-            }
-        }
+    fn on_event(
+        &mut self,
+        event: WriterEvent,
+        out: &mut Effects,
+        confirmed: impl FnMut(EntryId, Bytes, &mut Effects),
+    ) -> Result<(), BookieError> {
+        let (ledger, digest) = (self.writer.ledger(), self.digest);
+        self.writer.on_event(event, &mut Translating { ledger, digest, seats: &self.seats, out, confirmed });
         self.writer.failure().cloned().map_or(Ok(()), Err)
     }
+}
+
+/// Says what a writer does in this crate's words.
+struct Translating<'a, F> {
+    ledger: LedgerId,
+    digest: DigestType,
+    seats: &'a Seats,
+    out: &'a mut Effects,
+    confirmed: F,
+}
+
+impl<F: FnMut(EntryId, Bytes, &mut Effects)> WriterEffects for Translating<'_, F> {
+    fn push(&mut self, effect: WriterEffect) {
+        match effect {
+            WriterEffect::Send(op) => self.out.push(Effect::Append { bookie: self.seats.at(op.seat).clone(), op }),
+            WriterEffect::Confirmed { entry, bytes, .. } => {
+                let view = EntryView::parse(bytes, self.digest).expect("the bookie committed what it was given");
+                (self.confirmed)(entry, view.payload(), self.out);
+            }
+            WriterEffect::ChangeEnsemble(change) => {
+                let work = Work::ReplaceBookies(self.seats.vacancies(&change));
+                self.out.push(Effect::Run(Task { purpose: Purpose::Ensemble(self.ledger), work }));
+            }
+            WriterEffect::TellLac(lac) => {
+                let work = Work::TellLac(self.seats.lac_news(lac));
+                self.out.push(Effect::Run(Task { purpose: Purpose::Cleanup, work }));
+            }
+            WriterEffect::Failed { .. } | WriterEffect::Seal { .. } => {}
+        }
+    }
+}
+
+fn never_confirms(entry: EntryId, _: Bytes, _: &mut Effects) {
+    unreachable!("entry {entry} is confirmed without an answer");
 }
 
 impl std::fmt::Debug for Appender {

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use few::OnDemand;
 use pulsar_proto::{EntryFacts, entry_facts};
 
 use crate::entry::Entry;
@@ -37,6 +38,9 @@ const ENTRY_OVERHEAD: usize = 128;
 
 /// What a block takes beside its entries: header, padding and alignment, each less than 4 KiB.
 const BLOCK_OVERHEAD: u64 = 8 << 10;
+
+/// A cache that runs empty between messages keeps room for so many.
+const KEPT_ENTRIES: usize = 32;
 
 /// Caches that are not used themselves shrink when so much of a window has passed.
 const EDGES: u64 = 8;
@@ -93,6 +97,11 @@ impl CacheBudget {
         self.written.enter(self.block_overhead);
     }
 
+    /// An entry that nobody is going to read is not cached, but may lie in a block that others pin.
+    pub(crate) fn pass_by(&self, data: &[u8]) {
+        self.written.enter(data.len() as u64);
+    }
+
     /// Changes whenever the windows have moved on by a good part: then [`ManagedLedger::expire_cache`](crate::ManagedLedger)
     /// is due for those that hold something and had no turn since.
     pub fn edge(&self) -> u64 {
@@ -120,14 +129,14 @@ impl Content {
     }
 }
 
-/// The cache of one managed ledger: its newest entries, without holes, and beside them what was last read from bookies.
+/// The cache of one managed ledger: its newest entries, and beside them what was last read from bookies.
 #[derive(Default)]
 pub(crate) struct EntryCache {
     tail: VecDeque<Cached>,
     tail_bytes: usize,
-    read: BTreeMap<Position, Content>,
+    read: OnDemand<BTreeMap<Position, Content>>,
     /// Oldest read first, with its stamp.
-    read_order: VecDeque<(Position, u64)>,
+    read_order: OnDemand<VecDeque<(Position, u64)>>,
     read_bytes: usize,
     /// Entries that had to go for others.
     pub(crate) evicted: u64,
@@ -189,7 +198,7 @@ impl EntryCache {
         });
         match index {
             Some(index) => Some(&mut self.tail[index].content),
-            None => self.read.get_mut(&position),
+            None => self.read.if_used()?.get_mut(&position),
         }
     }
 
@@ -217,7 +226,7 @@ impl EntryCache {
     /// Drops what was read from bookies; for a topic without anybody behind.
     pub(crate) fn drop_read(&mut self) {
         self.read.clear();
-        self.read_order = VecDeque::new();
+        self.read_order.clear();
         self.read_bytes = 0;
     }
 
@@ -225,10 +234,22 @@ impl EntryCache {
         if let Some(cached) = self.tail.pop_front() {
             self.tail_bytes -= cached.content.data.len();
         }
-        if self.tail.is_empty() {
-            // An idle topic keeps no buffer.
+        if self.tail.is_empty() && self.tail.capacity() > KEPT_ENTRIES {
             self.tail = VecDeque::new();
         }
+    }
+
+    /// Gives back the room of what holds nothing.
+    pub(crate) fn shrink(&mut self) {
+        if self.tail.is_empty() {
+            self.tail = VecDeque::new();
+        }
+        self.read.shrink();
+        self.read_order.shrink();
+    }
+
+    pub(crate) fn written_entries(&self) -> usize {
+        self.tail.len()
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -100,7 +100,7 @@ pub(crate) struct Store {
     /// The ledger that the node names.
     pub in_info: Option<LedgerId>,
     /// Open for appends; the node names it.
-    current: Option<CursorLedger>,
+    current: Option<Box<CursorLedger>>,
     next: Next,
     last_write_ms: u64,
     /// Where a reset that is not written yet went: the next entry says so, and nothing else. (In a snapshot of several entries
@@ -119,13 +119,13 @@ enum Next {
     NotNeeded,
     Creating,
     /// Waits for the append in flight of the current one.
-    Created(CursorLedger),
+    Created(Box<CursorLedger>),
     /// Its first snapshot is being written.
-    Snapshotting(CursorLedger),
+    Snapshotting(Box<CursorLedger>),
     /// The node is being changed to name it; until that is settled nothing else is tried, because the node may name it
     /// already. `retry_at`: the last attempt failed.
     Installing {
-        ledger: CursorLedger,
+        ledger: Box<CursorLedger>,
         info: Bytes,
         retry_at: Option<u64>,
     },
@@ -380,6 +380,12 @@ impl Cursor {
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
         if let Some(current) = self.store.as_mut().and_then(|store| store.current.as_mut()) {
             current.appender.tick(now, out);
+        }
+    }
+
+    pub(crate) fn shrink(&mut self) {
+        if let Some(current) = self.store.as_mut().and_then(|store| store.current.as_mut()) {
+            current.appender.shrink();
         }
     }
 

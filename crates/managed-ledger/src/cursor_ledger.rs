@@ -16,7 +16,7 @@ use crate::unknown::POSITION_INFO;
 
 /// A cursor ledger that we write.
 pub(crate) struct CursorLedger {
-    pub appender: Box<Appender>,
+    pub appender: Appender,
     opened_ms: u64,
     pub(crate) opened_unix_ms: u64,
     entries: u64,
@@ -51,9 +51,9 @@ pub(crate) enum Progress {
 }
 
 impl CursorLedger {
-    pub(crate) fn new(appender: Box<Appender>, now: Now) -> CursorLedger {
-        CursorLedger {
-            appender,
+    pub(crate) fn new(appender: Box<Appender>, now: Now) -> Box<CursorLedger> {
+        Box::new(CursorLedger {
+            appender: *appender,
             opened_ms: now.monotonic_ms,
             opened_unix_ms: now.unix_ms,
             entries: 0,
@@ -62,7 +62,7 @@ impl CursorLedger {
             snapshot_bytes: 0,
             delta_bytes: 0,
             in_flight: None,
-        }
+        })
     }
 
     pub(crate) fn is_full(&self, now: Now, config: &ManagedLedgerConfig) -> bool {
@@ -146,7 +146,7 @@ impl CursorLedger {
     }
 
     pub(crate) fn on_answer(&mut self, answer: Answer, out: &mut Effects) -> Progress {
-        let result = self.appender.on_answer(answer, out, |_, _| {});
+        let result = self.appender.on_answer(answer, out, |_, _, _| {});
         let last = self.in_flight.as_ref().map(|flight| flight.last);
         let mut tokens = || self.in_flight.take().map(|flight| flight.tokens).unwrap_or_default();
         match (result, last) {

@@ -28,7 +28,12 @@ impl Line {
     pub(crate) fn insert(&mut self, ledger: LedgerId, part: Part) {
         match self.find(ledger) {
             Ok(index) => self.parts[index].1 = part,
-            Err(index) => self.parts.insert(index, (ledger, part)),
+            Err(index) => {
+                if self.parts.len() < 4 {
+                    self.parts.reserve_exact(1);
+                }
+                self.parts.insert(index, (ledger, part));
+            }
         }
     }
 

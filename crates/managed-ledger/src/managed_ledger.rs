@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::{AddDone, BookieError, EntryId, LedgerId};
-use bytes::Bytes;
+use few::{FewMap, OnDemand};
 use ledger::Chain;
 use pulsar_proto::entry_metadata::EntryPrefix;
 
@@ -42,22 +42,21 @@ use searching::Search;
 
 /// An endless log over ledgers, and its cursors. Owned by one shard; every method returns at once.
 pub struct ManagedLedger {
-    name: String,
-    path: String,
+    name: Box<str>,
     owner: u64,
     config: Arc<ManagedLedgerConfig>,
     budget: Arc<CacheBudget>,
 
     line: Line,
-    properties: Vec<KeyValue>,
+    properties: OnDemand<Vec<KeyValue>>,
     terminated: Option<Position>,
     /// What another version wrote into the node, see [`unknown`](crate::unknown).
-    unknown: Vec<u8>,
+    unknown: OnDemand<Vec<u8>>,
     info_version: i64,
     /// The compare-and-set of `ManagedLedgerInfo` that runs now, or is to be repeated. Never two at once.
-    info_put: Option<InfoPut>,
+    info_put: Option<Box<InfoPut>>,
     /// They wait until it is free.
-    ordered_trims: Vec<(Kept, u64)>,
+    ordered_trims: OnDemand<Vec<(Kept, u64)>>,
 
     writing: Writing,
     created_ms: u64,
@@ -67,25 +66,23 @@ pub struct ManagedLedger {
     /// Sent to the open ledger, not confirmed yet, in order.
     adding: VecDeque<Adding>,
     /// Waiting for the next ledger, in order.
-    queued: VecDeque<NewEntry>,
+    queued: OnDemand<VecDeque<NewEntry>>,
     /// Index of the next message to be added, and of the next one to be confirmed.
     sent_index: u64,
     confirmed_index: u64,
-    scratch: Vec<(EntryId, Bytes)>,
 
-    /// Boxed: the map takes room for eleven at a time.
-    cursors: BTreeMap<CursorId, Box<Slot>>,
+    cursors: FewMap<CursorId, Box<Slot>>,
     last_cursor: u64,
 
     cache: EntryCache,
     counts: ReadCounts,
-    reads: Vec<PendingRead>,
-    readers: BTreeMap<u64, Position>,
+    reads: OnDemand<Vec<PendingRead>>,
+    readers: FewMap<u64, Position>,
     /// By token.
-    searches: BTreeMap<u64, Search>,
+    searches: OnDemand<BTreeMap<u64, Search>>,
 
     /// Who waits for the termination; while there is anybody, no adds are taken.
-    terminating: Vec<u64>,
+    terminating: OnDemand<Vec<u64>>,
     closing: Option<Closing>,
 
     /// What is tried again every second.
@@ -109,13 +106,13 @@ enum Writing {
         ledger: LedgerId,
         confirmed: Option<(EntryId, u64)>,
         step: Recovery,
-        cause: BookieError,
+        cause: Box<BookieError>,
     },
     /// After that: adds will go to this ledger, and are refused until its bookies take entries. Meanwhile what is consumed is
     /// trimmed, which is how a full disk gets room.
     Refusing {
         appender: Box<Appender>,
-        cause: BookieError,
+        cause: Box<BookieError>,
         /// Monotonic milliseconds; `None` while the bookies are asked.
         ask_at: Option<u64>,
     },
@@ -242,10 +239,9 @@ impl ManagedLedger {
         self.properties.iter().find(|property| property.key == key).map(|property| property.value.as_str())
     }
 
-    /// All of them but our own, in no order.
+    /// All of them, in no order.
     pub fn properties(&self) -> impl Iterator<Item = (&str, &str)> {
-        let of_topic = |property: &&KeyValue| property.key != info::NEXT_INDEX;
-        self.properties.iter().filter(of_topic).map(|property| (property.key.as_str(), property.value.as_str()))
+        self.properties.iter().map(|property| (property.key.as_str(), property.value.as_str()))
     }
 
     /// Where the topic was terminated.
@@ -297,7 +293,9 @@ impl ManagedLedger {
             _ if self.closing.is_some() => AddError::Closed,
             Writing::Open { roll: Roll::Ready(_), .. } | Writing::Switching => return self.queued.push_back(entry),
             Writing::Open { .. } => return self.send(now, entry, out),
-            Writing::Recovering { cause, .. } | Writing::Refusing { cause, .. } => AddError::Recovering(cause.clone()),
+            Writing::Recovering { cause, .. } | Writing::Refusing { cause, .. } => {
+                AddError::Recovering((**cause).clone())
+            }
             Writing::Terminated => AddError::Terminated,
             Writing::Closed => AddError::Closed,
             Writing::Fenced { reason } => AddError::Fenced { reason: reason.clone() },
@@ -348,9 +346,7 @@ impl ManagedLedger {
         if appender.ledger() != ledger {
             return self.cursor_answered(now, answer, out);
         }
-        let confirmed = &mut self.scratch;
-        let result = appender.on_answer(answer, out, |entry, data| confirmed.push((entry, data)));
-        for (entry, data) in self.scratch.drain(..) {
+        let result = appender.on_answer(answer, out, |entry, data, out| {
             let add = self.adding.pop_front().expect("only what was sent is confirmed");
             assert_eq!(add.entry, entry, "ledger {ledger} confirmed out of order");
             let position = Position { ledger, entry };
@@ -358,9 +354,13 @@ impl ManagedLedger {
             part.entries = entry.0 as u64 + 1;
             part.bytes += add.bytes as u64;
             self.confirmed_index = add.first_index + u64::from(add.messages);
-            self.cache.push(position, data, &self.budget);
+            if self.cursors.is_empty() && self.readers.is_empty() {
+                self.budget.pass_by(&data);
+            } else {
+                self.cache.push(position, data, &self.budget);
+            }
             out.push(Effect::Added { token: add.token, position, index: self.confirmed_index - 1 });
-        }
+        });
         if let Err(cause) = result {
             self.write_failed(now, ledger, cause, out);
         }
@@ -389,7 +389,7 @@ impl ManagedLedger {
         // A ledger that failed before it held anything was made in vain (a full disk, say): not again at once.
         let in_vain = self.line.get(ledger).is_none_or(|part| part.entries == 0);
         let step = if in_vain { Recovery::RetryAt(now.monotonic_ms + RETRY_MS) } else { Recovery::Finding };
-        let recovering = Writing::Recovering { ledger, confirmed, step, cause: cause.clone() };
+        let recovering = Writing::Recovering { ledger, confirmed, step, cause: Box::new(cause.clone()) };
         let useless = match std::mem::replace(&mut self.writing, recovering) {
             Writing::Open { roll: Roll::Ready(next), .. } => Some(next.ledger()),
             _ => None,
@@ -402,7 +402,8 @@ impl ManagedLedger {
     }
 
     fn fail_queued(&mut self, error: &AddError, out: &mut Effects) {
-        out.extend(self.queued.drain(..).map(|entry| Effect::AddFailed { token: entry.token, error: error.clone() }));
+        let failed = |entry: NewEntry| Effect::AddFailed { token: entry.token, error: error.clone() };
+        out.extend(self.queued.take_all().into_iter().map(failed));
     }
 
     /// Drops what the cache may no longer hold; answers whether it holds anything still. See [`CacheBudget::edge`].
@@ -417,11 +418,16 @@ impl ManagedLedger {
         self.cache.bytes() > 0
     }
 
-    /// Gives back room that is kept for adds and reads to come.
+    /// Gives back room that is kept for adds and reads to come, and entries that are kept for a reader who has not come.
     pub fn shrink(&mut self) {
         self.adding.shrink_to_fit();
-        self.scratch.shrink_to_fit();
-        self.reads.shrink_to_fit();
+        self.reads.shrink();
+        self.searches.shrink();
+        self.cursors.values_mut().for_each(|slot| slot.cursor.shrink());
+        if self.readers.is_empty() {
+            self.cache.drop_before(Position::LATEST);
+        }
+        self.cache.shrink();
         if let Writing::Open { appender, .. } = &mut self.writing {
             appender.shrink();
         }
@@ -605,7 +611,7 @@ impl ManagedLedger {
         self.line.insert(appender.ledger(), crate::line::Part::default());
         self.ledger_created_ms = now.unix_ms;
         self.writing = Writing::Open { appender, opened_ms: now.monotonic_ms, roll: Roll::NotDue };
-        for entry in std::mem::take(&mut self.queued) {
+        for entry in self.queued.take_all() {
             self.send(now, entry, out);
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, Schema};
 use bytes::Bytes;
-use pulsar_proto::TopicName;
+use pulsar_proto::{TopicName, TxnId};
 use tokio::sync::oneshot;
 
 use crate::mailbox::{Command, Mailbox};
@@ -86,7 +86,6 @@ pub struct ProducerCreated {
     /// Highest sequence id known for the name; -1 while deduplication is off.
     pub last_sequence_id: i64,
     /// Of the newest exclusive producer that the topic has had.
-    /// Of the newest exclusive producer that the topic has had.
     pub topic_epoch: Option<u64>,
     /// Messages that are not encrypted are refused; the door sees to it.
     pub encryption_required: bool,
@@ -106,8 +105,8 @@ pub struct Publish {
     /// CRC32C over all of `payload`.
     pub payload_crc: u32,
     pub is_chunk: bool,
-    /// Its metadata name a transaction.
-    pub is_transactional: bool,
+    /// Of which its metadata say that it is a message.
+    pub transaction: Option<TxnId>,
 }
 
 /// A message to a non-persistent topic for which the door has no room, so that only its producer hears of it.

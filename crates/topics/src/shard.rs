@@ -41,7 +41,7 @@ use crate::mailbox::{Command, Grant, Reply, TopicRequest};
 use crate::moves::{MoveEnd, Moving};
 use crate::outbound::Outboxes;
 use crate::stats::Survey;
-use crate::topic::{Env, Passing, Topic, TopicLog, Turn, Window};
+use crate::topic::{Env, Topic, TopicLog, Turn, Window};
 
 /// How often topics hear that time passes. Nothing ticks while there are none.
 const TICK: Duration = Duration::from_secs(1);
@@ -236,6 +236,8 @@ struct Shard<G> {
     /// Where the windows of the caches were when those were last looked at.
     swept: u64,
     effects: Effects,
+    /// Those that are being performed, while others come of them.
+    performing: Effects,
     /// Of the last topic whose managed ledger has settings of its own.
     last_config: Option<Arc<ManagedLedgerConfig>>,
     chores: Vec<Chore>,
@@ -289,6 +291,7 @@ impl<G: Ground> Shard<G> {
             caching: Vec::new(),
             swept: 0,
             effects: Effects::new(),
+            performing: Effects::new(),
             chores: Vec::new(),
             compacting: Rc::new(Semaphore::new(1)),
             count,
@@ -670,10 +673,9 @@ impl<G: Ground> Shard<G> {
     /// Performs effects in order, and what they lead to, until nothing is left.
     fn perform(&mut self, key: u64, now: Now) {
         let Some(topic) = self.topics.get_mut(&key) else { return };
-        let mut batch = Effects::new();
         while !self.effects.is_empty() {
-            std::mem::swap(&mut batch, &mut self.effects);
-            for effect in batch.drain(..) {
+            std::mem::swap(&mut self.performing, &mut self.effects);
+            for effect in self.performing.drain(..) {
                 match effect {
                     Effect::Append { bookie, op } => self.adds.push(bookie, op),
                     Effect::Run(task) => {
@@ -697,11 +699,6 @@ impl<G: Ground> Shard<G> {
                     }
                 }
             }
-            // Keeps the larger buffer for the next time.
-            if self.effects.is_empty() {
-                std::mem::swap(&mut batch, &mut self.effects);
-                break;
-            }
         }
         if topic.dirty && !topic.listed {
             topic.listed = true;
@@ -716,7 +713,7 @@ impl<G: Ground> Shard<G> {
                 arrivals.push(Arrival::Chore { topic: key, done });
             });
         }
-        while let Some(log) = topic.new_ack_logs.pop() {
+        for log in topic.new_ack_logs.take_all() {
             let (arrivals, subscription) = (self.arrivals.clone(), log.subscription.clone());
             let tell =
                 move |news| arrivals.push(Arrival::AckLog { topic: key, subscription: subscription.clone(), news });
@@ -886,7 +883,7 @@ impl<G: Ground> Shard<G> {
             // Nothing is read for it: it is there as soon as somebody wants it.
             None if !name.is_persistent() && grant.create => {
                 self.next_key += 1;
-                self.begin(self.next_key, &name, &grant, TopicLog::Passing(Passing::default()), now);
+                self.begin(self.next_key, &name, &grant, TopicLog::Passing(Box::default()), now);
                 self.open(name, grant, request, now);
             }
             None if !name.is_persistent() => request.refuse(topic_not_found(&name)),

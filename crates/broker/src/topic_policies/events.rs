@@ -219,7 +219,7 @@ impl Broker {
             payload_crc: crc32c::crc32c(&payload),
             payload,
             is_chunk: false,
-            is_transactional: false,
+            transaction: None,
         });
         let mut items = Vec::new();
         let result = loop {

@@ -22,6 +22,8 @@ pub(super) struct RecordLog {
     outbox: Arc<Outbox>,
     arrived: VecDeque<Outgoing>,
     written: u64,
+    /// They go with the next record that somebody waits for.
+    held_back: Vec<Vec<u8>>,
 }
 
 /// What somebody who begins has to know.
@@ -45,7 +47,7 @@ impl RecordLog {
             ProducerOutcome::Created(producer, _) => producer,
             ProducerOutcome::NameTaken { error, .. } => return Err(error),
         };
-        let log = RecordLog { producer, consumer, outbox, arrived: VecDeque::new(), written: 0 };
+        let log = RecordLog { producer, consumer, outbox, arrived: VecDeque::new(), written: 0, held_back: Vec::new() };
         let mut needed = Vec::new();
         loop {
             let n = needed.len() as u64 + 1;
@@ -65,6 +67,22 @@ impl RecordLog {
 
     /// [`Self::next`] answers, in the order of the writes.
     pub(super) fn write(&mut self, record: Vec<u8>) {
+        self.flush();
+        self.send(record);
+    }
+
+    /// The same with the next [`Self::write`] or [`Self::flush`].
+    pub(super) fn write_later(&mut self, record: Vec<u8>) {
+        self.held_back.push(record);
+    }
+
+    pub(super) fn flush(&mut self) {
+        for record in std::mem::take(&mut self.held_back) {
+            self.send(record);
+        }
+    }
+
+    fn send(&mut self, record: Vec<u8>) {
         let payload = Bytes::from(record);
         self.written += 1;
         self.producer.send(Publish {
@@ -74,7 +92,7 @@ impl RecordLog {
             payload_crc: crc32c::crc32c(&payload),
             payload,
             is_chunk: false,
-            is_transactional: false,
+            transaction: None,
         });
     }
 

@@ -14,6 +14,7 @@ use ledger::{Ledgers, LedgersConfig};
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
 use metadata::{MemoryStore, MetadataStore};
 use parking_lot::Mutex;
+use pulsar_proto::TxnId;
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
 use rand::SeedableRng;
@@ -262,7 +263,10 @@ pub(crate) fn publish_with(metadata: MessageMetadata, payload: &[u8]) -> Publish
         payload_crc: crc32c::crc32c(&payload),
         payload,
         is_chunk: false,
-        is_transactional: metadata.txnid_most_bits.is_some(),
+        transaction: metadata
+            .txnid_most_bits
+            .zip(metadata.txnid_least_bits)
+            .map(|(most, least)| TxnId::new(most, least)),
     }
 }
 

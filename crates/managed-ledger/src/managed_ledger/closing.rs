@@ -70,7 +70,7 @@ impl ManagedLedger {
     }
 
     fn fail_terminating(&mut self, error: &CloseError, out: &mut Effects) {
-        let tokens = self.terminating.drain(..);
+        let tokens = self.terminating.take_all().into_iter();
         out.extend(tokens.map(|token| Effect::Terminated { token, result: Err(error.clone()) }));
     }
 
@@ -119,7 +119,7 @@ impl ManagedLedger {
 
     fn is_changing_nodes(&self) -> bool {
         let is_busy = |slot: &cursors::Slot| slot.phase != cursors::Phase::Live || slot.cursor.is_changing_its_node();
-        self.info_put.as_ref().is_some_and(InfoPut::is_running) || self.cursors.values().any(|slot| is_busy(slot))
+        self.info_put.as_deref().is_some_and(InfoPut::is_running) || self.cursors.values().any(|slot| is_busy(slot))
     }
 
     fn drop_next_ledger(&mut self, out: &mut Effects) {

@@ -364,7 +364,7 @@ impl ManagedLedger {
     }
 
     pub(super) fn cursor_path(&self, name: &str) -> String {
-        format!("{}/{}", self.path, encode_form(name))
+        format!("{}/{}", self.path(), encode_form(name))
     }
 
     fn cursor_changed(&mut self, now: Now, id: CursorId, out: &mut Effects) {
@@ -496,7 +496,7 @@ impl ManagedLedger {
     pub(super) fn fail_cursors(&mut self, reason: &str, out: &mut Effects) {
         let error = || CursorError::Fenced { reason: reason.to_owned() };
         let mut gone = Vec::new();
-        for (&id, slot) in &mut self.cursors {
+        for (&id, slot) in self.cursors.iter_mut() {
             fail_tokens(slot.cursor.take_tokens(), &error(), out);
             match std::mem::replace(&mut slot.phase, Phase::Live) {
                 Phase::Creating { token } => {

@@ -141,7 +141,7 @@ impl ManagedLedger {
         {
             return;
         }
-        let ordered = std::mem::take(&mut self.ordered_trims);
+        let ordered = self.ordered_trims.take_all();
         let is_truncated = ordered.iter().any(|(kept, _)| *kept == Kept::Unconsumed);
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
         let tokens = ordered.into_iter().map(|(_, token)| token).collect();
@@ -161,7 +161,7 @@ impl ManagedLedger {
 
     /// Nothing more is written: whoever waits for the node hears it.
     pub(super) fn give_up_info(&mut self, error: &CursorError, out: &mut Effects) {
-        let mut tokens: Vec<u64> = self.ordered_trims.drain(..).map(|(_, token)| token).collect();
+        let mut tokens: Vec<u64> = self.ordered_trims.take_all().into_iter().map(|(_, token)| token).collect();
         match self.info_put.take().map(|put| put.then) {
             Some(Then::Trimmed { tokens: waiting, .. }) => tokens.extend(waiting),
             Some(Then::Properties { token, .. }) => tokens.push(token),
@@ -172,7 +172,7 @@ impl ManagedLedger {
 
     /// Before the first entry that is not being trimmed: no cursor may start, or go back, to before it.
     pub(super) fn kept_start(&self) -> Position {
-        let trimming = match &self.info_put {
+        let trimming = match self.info_put.as_deref() {
             Some(InfoPut { then: Then::Trimmed { ledgers, .. }, .. }) => ledgers.as_slice(),
             _ => &[],
         };
@@ -201,7 +201,7 @@ impl ManagedLedger {
     }
 
     pub(super) fn is_putting_termination(&self) -> bool {
-        matches!(self.info_put, Some(InfoPut { then: Then::Terminated { .. }, .. }))
+        matches!(self.info_put.as_deref(), Some(InfoPut { then: Then::Terminated { .. }, .. }))
     }
 
     /// Puts the end of the topic into the node, closing the drained open ledger.
@@ -222,7 +222,7 @@ impl ManagedLedger {
     }
 
     pub(super) fn info_of(&self, line: &Line, terminated: Option<Position>) -> ManagedLedgerInfo {
-        let mut properties = self.properties.clone();
+        let mut properties = self.properties.to_vec();
         set(&mut properties, NEXT_INDEX, self.confirmed_index.to_string());
         ManagedLedgerInfo {
             ledger_info: line.to_infos(),
@@ -230,6 +230,10 @@ impl ManagedLedger {
                 .map(|at| NestedPositionInfo { ledger_id: at.ledger.0, entry_id: at.entry.0 }),
             properties,
         }
+    }
+
+    pub(super) fn path(&self) -> String {
+        opening::path_of(&self.name)
     }
 
     /// As the node holds it.
@@ -245,7 +249,7 @@ impl ManagedLedger {
         out: &mut Effects,
     ) {
         assert!(self.info_put.is_none(), "two changes of one node");
-        let put = InfoPut { close, value: self.value_of(&info), then, retry_at: None };
+        let put = Box::new(InfoPut { close, value: self.value_of(&info), then, retry_at: None });
         self.run_put(&put, out);
         self.info_put = Some(put);
     }
@@ -253,7 +257,7 @@ impl ManagedLedger {
     fn run_put(&self, put: &InfoPut, out: &mut Effects) {
         let work = Work::Put {
             close: put.close,
-            path: self.path.clone(),
+            path: self.path(),
             value: put.value.clone(),
             expected: Expected::Version(self.info_version),
         };
@@ -279,7 +283,7 @@ impl ManagedLedger {
                 self.info_is(now, put.then, out);
             }
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
-                self.fence(format!("node {} was changed by somebody else", self.path), out);
+                self.fence(format!("node {} was changed by somebody else", self.path()), out);
             }
             Err(PutError::Close(error @ ledger::LedgerError::ClosedElsewhere { .. })) => {
                 self.fence(format!("the open ledger was closed by somebody else ({error})"), out);
@@ -330,7 +334,7 @@ impl ManagedLedger {
                 self.terminated = Some(at);
                 self.writing = Writing::Terminated;
                 self.fail_queued(&AddError::Terminated, out);
-                let tokens = self.terminating.drain(..);
+                let tokens = self.terminating.take_all().into_iter();
                 out.extend(tokens.map(|token| Effect::Terminated { token, result: Ok(at) }));
             }
             Then::Properties { changes, token } => {
@@ -351,7 +355,7 @@ fn replace(line: &mut Line, ledger: LedgerId, part: &Part) {
 }
 
 fn change(properties: &mut Vec<KeyValue>, changes: &[(String, Option<String>)]) {
-    for (key, value) in changes {
+    for (key, value) in changes.iter().filter(|(key, _)| key != NEXT_INDEX) {
         match value {
             Some(value) => set(properties, key, value.clone()),
             None => properties.retain(|property| property.key != *key),

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use ledger::LedgerError;
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 use prost::Message;
@@ -105,7 +106,7 @@ fn offloaded(info: &ManagedLedgerInfo) -> Option<LedgerId> {
     info.ledger_info.iter().find(is_offloaded).map(|ledger| LedgerId(ledger.ledger_id))
 }
 
-fn path_of(name: &str) -> String {
+pub(super) fn path_of(name: &str) -> String {
     format!("/managed-ledgers/{name}")
 }
 
@@ -144,6 +145,8 @@ impl ManagedLedger {
 
         let stored_index = info.properties.iter().find(|property| property.key == NEXT_INDEX);
         let mut next_index: u64 = stored_index.and_then(|property| property.value.parse().ok()).unwrap_or(0);
+        // It is made anew whenever the node is written.
+        info.properties.retain(|property| property.key != NEXT_INDEX);
         let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
         let mut line = Line::default();
         let mut empty = Vec::new();
@@ -193,35 +196,33 @@ impl ManagedLedger {
             }
         };
         let mut opened = ManagedLedger {
-            name: name.to_owned(),
-            path: path.clone(),
+            name: name.into(),
             owner: options.owner,
             config,
             budget: Arc::clone(&context.cache),
             line,
-            properties: info.properties,
+            properties: info.properties.into(),
             terminated,
-            unknown,
+            unknown: unknown.into(),
             info_version: 0,
             info_put: None,
-            ordered_trims: Vec::new(),
+            ordered_trims: OnDemand::default(),
             writing: Writing::Terminated,
             created_ms,
             ledger_created_ms: options.now.unix_ms,
             opened_unix_ms: options.now.unix_ms,
             adding: VecDeque::new(),
-            queued: VecDeque::new(),
+            queued: OnDemand::default(),
             sent_index: next_index,
             confirmed_index: next_index,
-            scratch: Vec::new(),
-            cursors: BTreeMap::new(),
+            cursors: FewMap::default(),
             last_cursor: 0,
             cache: EntryCache::default(),
             counts: ReadCounts::default(),
-            reads: Vec::new(),
-            readers: BTreeMap::new(),
-            searches: BTreeMap::new(),
-            terminating: Vec::new(),
+            reads: OnDemand::default(),
+            readers: FewMap::default(),
+            searches: OnDemand::default(),
+            terminating: OnDemand::default(),
             closing: None,
             failed_recoveries: Repeated::default(),
             failed_ledgers: Repeated::default(),
@@ -259,10 +260,10 @@ impl ManagedLedger {
     /// is over, can no longer change it. Its next attempt fences it, and not us.
     async fn load_cursors(&mut self, context: &Context) -> Result<(), OpenError> {
         let metadata_error = |path: &str, source| OpenError::Metadata { path: path.to_owned(), source };
-        let children =
-            context.metadata.children(&self.path).await.map_err(|source| metadata_error(&self.path, source))?;
+        let parent = self.path();
+        let children = context.metadata.children(&parent).await.map_err(|source| metadata_error(&parent, source))?;
         for child in children {
-            let path = format!("{}/{child}", self.path);
+            let path = format!("{parent}/{child}");
             let Some(node) = context.metadata.get(&path).await.map_err(|source| metadata_error(&path, source))? else {
                 continue;
             };
@@ -273,7 +274,7 @@ impl ManagedLedger {
             let version = match put {
                 Ok(stat) => stat.version,
                 Err(error) if error.is_bad_version() || error.is_not_found() => {
-                    return Err(OpenError::Contended { name: self.name.clone() });
+                    return Err(OpenError::Contended { name: self.name.to_string() });
                 }
                 Err(source) => return Err(metadata_error(&path, source)),
             };
@@ -299,7 +300,7 @@ impl ManagedLedger {
                         acks_of_info(&info, &self.line)
                     }
                     Err(ReplayError::Later(source)) => {
-                        return Err(OpenError::Ledger { name: self.name.clone(), source });
+                        return Err(OpenError::Ledger { name: self.name.to_string(), source });
                     }
                 },
             };

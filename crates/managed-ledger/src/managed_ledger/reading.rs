@@ -25,7 +25,7 @@ pub enum Read {
     AtEnd,
 }
 
-/// Entries that readers were given so far, and their bytes.
+/// Entries that readers were given, and their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadCounts {
     pub cached: u64,
@@ -88,8 +88,9 @@ impl ManagedLedger {
         Read::Pending
     }
 
-    pub fn read_counts(&self) -> ReadCounts {
-        ReadCounts { evicted: self.cache.evicted, ..self.counts }
+    /// Since the last time that this was asked.
+    pub fn take_read_counts(&mut self) -> ReadCounts {
+        ReadCounts { evicted: std::mem::take(&mut self.cache.evicted), ..std::mem::take(&mut self.counts) }
     }
 
     /// Decides the entry's consumer on a Key_Shared subscription.
@@ -103,13 +104,15 @@ impl ManagedLedger {
         if self.readers.is_empty() {
             self.cache.drop_read();
         }
-        for read in &mut self.reads {
+        for read in self.reads.if_used().into_iter().flatten() {
             read.waiting.retain(|waiting| waiting.reader != reader);
         }
     }
 
     fn cached(&mut self, from: Position, last: Position, limit: ReadLimit) -> Vec<Entry> {
-        let (mut at, mut entries, mut bytes) = (from, Vec::new(), 0);
+        let near = usize::try_from(last.entry.0 - from.entry.0).ok().filter(|_| last.ledger == from.ledger);
+        let expected = near.map_or(0, |behind| limit.max_entries.min(behind + 1).min(self.cache.written_entries()));
+        let (mut at, mut entries, mut bytes) = (from, Vec::with_capacity(expected), 0);
         while at <= last && entries.len() < limit.max_entries.max(1) {
             let Some(entry) = self.cache.get(at) else { break };
             bytes += entry.data.len();

@@ -246,7 +246,7 @@ fn publish_of(
         payload,
         payload_crc,
         is_chunk: send.is_chunk(),
-        is_transactional: transaction_of(send).is_some(),
+        transaction: transaction_of(send),
     })
 }
 

@@ -17,7 +17,27 @@ struct Slot {
     items: Vec<Outgoing>,
     bytes: usize,
     /// Topics that have something for it and wait until it has drained.
-    stalled: Vec<u64>,
+    stalled: Stalled,
+}
+
+/// Topics, each once, in the order in which they came: the first ones may take all the room that there is.
+#[derive(Default)]
+struct Stalled {
+    order: Vec<u64>,
+    all: FxHashSet<u64>,
+}
+
+impl Stalled {
+    /// Whether it is new.
+    fn insert(&mut self, topic: u64) -> bool {
+        let is_new = self.all.insert(topic);
+        self.order.extend(is_new.then_some(topic));
+        is_new
+    }
+
+    fn take(&mut self) -> Vec<u64> {
+        std::mem::take(self).order
+    }
 }
 
 pub(crate) struct Outboxes {
@@ -57,7 +77,8 @@ impl Outboxes {
     /// Every call is undone by one of [`Self::release`].
     pub(crate) fn register(&mut self, outbox: &Arc<Outbox>) -> OutSlot {
         let index = *self.by_id.entry(outbox.id()).or_insert_with(|| {
-            let slot = Slot { outbox: outbox.clone(), users: 0, items: Vec::new(), bytes: 0, stalled: Vec::new() };
+            let slot =
+                Slot { outbox: outbox.clone(), users: 0, items: Vec::new(), bytes: 0, stalled: Stalled::default() };
             match self.free.pop() {
                 Some(index) => {
                     self.slots[index] = Some(slot);
@@ -124,8 +145,7 @@ impl Outboxes {
         match data.outbox.admits(weight, data.bytes, elsewhere) {
             Admission::Yes => true,
             Admission::Drained(left) => {
-                if !data.stalled.contains(&topic) {
-                    data.stalled.push(topic);
+                if data.stalled.insert(topic) {
                     self.congested.push((slot.0, left));
                 }
                 false
@@ -141,7 +161,7 @@ impl Outboxes {
     /// The topics that wait for this outbox.
     pub(crate) fn resumed(&mut self, outbox: u64) -> Vec<u64> {
         match self.by_id.get(&outbox) {
-            Some(index) => std::mem::take(&mut self.slot(OutSlot(*index)).stalled),
+            Some(index) => self.slot(OutSlot(*index)).stalled.take(),
             None => Vec::new(),
         }
     }
@@ -163,9 +183,10 @@ impl Outboxes {
 
     /// Hands everything over. Returns topics that can go on because their outbox has drained meanwhile.
     pub(crate) fn flush(&mut self) -> Vec<u64> {
-        for index in std::mem::take(&mut self.dirty) {
-            self.hand_over(index);
+        for at in 0..self.dirty.len() {
+            self.hand_over(self.dirty[at]);
         }
+        self.dirty.clear();
         if std::mem::take(&mut self.asks_for_room) {
             self.budget.await_room(self.shard);
         }
@@ -175,7 +196,7 @@ impl Outboxes {
             if let Some(slot) = &mut self.slots[index]
                 && !slot.outbox.await_drained(shard, left)
             {
-                go_on.append(&mut slot.stalled);
+                go_on.extend(slot.stalled.take());
             }
         }
         go_on
@@ -187,5 +208,18 @@ impl Outboxes {
             slot.outbox.push_all(&mut slot.items);
             self.bytes -= std::mem::take(&mut slot.bytes);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topics_go_on_in_the_order_in_which_they_were_stalled() {
+        let mut stalled = Stalled::default();
+        assert_eq!([9, 2, 9, 5, 1].map(|topic| stalled.insert(topic)), [true, true, false, true, true]);
+        assert_eq!(stalled.take(), [9, 2, 5, 1]);
+        assert!(stalled.insert(2));
     }
 }

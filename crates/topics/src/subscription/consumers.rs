@@ -4,15 +4,14 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
-use std::collections::hash_map::Entry;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::LazyLock;
 
+use few::{FewMap, Unused};
 use managed_ledger::Position;
 use rustc_hash::FxHashMap;
 
 use super::consumer::{Consumer, Pending, Rank};
-use super::on_demand::Unused;
 use crate::outbound::{OutSlot, Outboxes};
 
 /// How many consumers are asked for their permits before a read.
@@ -22,12 +21,12 @@ const ASKED: usize = 4;
 /// position in its `sent`.
 #[derive(Default)]
 pub(crate) struct Consumers {
-    by_key: FxHashMap<u64, Box<Consumer>>,
+    by_key: FewMap<u64, Box<Consumer>>,
     /// Keys, the best priority first.
     order: Vec<u64>,
     willing: BTreeSet<Rank>,
     /// How many consumers each connection has.
-    connections: FxHashMap<OutSlot, usize>,
+    connections: FewMap<OutSlot, usize>,
     /// Shared and key_shared only: entries sent that are not acknowledged.
     pending: FxHashMap<Position, Pending>,
     /// Messages in `pending`.
@@ -96,7 +95,8 @@ impl Consumers {
             self.turn = consumer.rank();
         }
         self.order.insert(self.place(&consumer, order), consumer.key);
-        *self.connections.entry(consumer.slot).or_default() += 1;
+        let others = self.connections.get(&consumer.slot).copied().unwrap_or(0);
+        self.connections.insert(consumer.slot, others + 1);
         if let Some(untold) = &mut self.untold {
             untold.push(consumer.key);
         }
@@ -108,11 +108,8 @@ impl Consumers {
         self.order.remove(self.place(self.get(key)?, order));
         let consumer = self.by_key.remove(&key)?;
         self.willing.remove(&consumer.rank());
-        if let Entry::Occupied(mut users) = self.connections.entry(consumer.slot) {
-            *users.get_mut() -= 1;
-            if *users.get() == 0 {
-                users.remove();
-            }
+        if let Some(users @ 2..) = self.connections.remove(&consumer.slot) {
+            self.connections.insert(consumer.slot, users - 1);
         }
         Some(consumer)
     }

@@ -63,9 +63,9 @@ impl Subscription {
         true
     }
 
-    /// Entries that wait for their time.
-    pub(crate) fn delayed(&self, now_ms: u64) -> usize {
-        self.delays.as_ref().map_or(0, |delayed| delayed.index.waiting(now_ms))
+    /// Entries of its backlog that wait for their time. The index goes on counting some that are acknowledged.
+    pub(crate) fn delayed_of(&self, backlog: u64, now_ms: u64) -> u64 {
+        self.delays.as_ref().map_or(0, |delayed| backlog.min(delayed.index.waiting(now_ms) as u64))
     }
 
     pub(super) fn waits_for_index(&self) -> bool {

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
+use few::Unused;
 use managed_ledger::Position;
 use rustc_hash::FxHashMap;
 
 use super::keyed::Receiver;
-use super::on_demand::Unused;
 use super::selector::{Owned, Slot};
 
 /// In the order of positions. Where keys matter, entries of a slot stand in a queue of their own, which is offered to the

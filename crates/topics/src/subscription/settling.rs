@@ -11,7 +11,7 @@ impl Subscription {
     pub(crate) fn acked(&mut self, key: u64, position: Position, remaining: u32, now_ms: u64) -> bool {
         self.counters.last_acked_ms = now_ms;
         self.consumers.change(key, |consumer| consumer.counters.last_acked_ms = now_ms);
-        let was_waiting = remaining == 0 && self.replay.remove(position);
+        let was_waiting = remaining == 0 && self.replay.if_used().is_some_and(|replay| replay.remove(position));
         if remaining == 0 && !self.redeliveries.is_empty() {
             self.redeliveries.remove(&position);
         }

@@ -10,6 +10,7 @@ pub(super) mod transactions;
 
 use std::sync::Arc;
 
+use few::OnDemand;
 use managed_ledger::{
     CursorId, Effects, Entry, InitialPosition, ManagedLedger, NewCursor, Position, Read, ReadError, ReadLimit,
 };
@@ -26,7 +27,7 @@ use super::owners::{Owner, Tokens};
 pub(super) struct Followers {
     /// `None`: whatever comes is stored.
     pub deduplication: Option<Box<Deduplication>>,
-    pub compaction: Box<Compaction>,
+    pub compaction: OnDemand<Compaction>,
     /// `None`: nobody has come upon any since the topic was opened.
     pub transactions: Option<Box<Transactions>>,
     /// When the search for open transactions began and ended, in Unix milliseconds; 0: not yet.

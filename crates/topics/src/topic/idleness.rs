@@ -117,9 +117,13 @@ impl Topic {
 
     /// Gives back the room of queues: nothing has happened for a while.
     pub(crate) fn shrink(&mut self) {
-        self.publishing.pending.shrink_to_fit();
-        self.waiting.shrink_to_fit();
-        self.consuming.creating.shrink_to_fit();
+        self.publishing.shrink();
+        self.waiting.shrink();
+        self.looks.shrink();
+        self.property_changes.shrink();
+        self.consuming.creating.shrink();
+        self.consuming.returning.shrink();
+        self.consuming.readers.shrink();
         if let Some(ledger) = self.ledger.managed_mut() {
             ledger.shrink();
         }

@@ -15,7 +15,7 @@ use pulsar_proto::entry_facts;
 
 pub(crate) enum TopicLog {
     Managed(Box<ManagedLedger>),
-    Passing(Passing),
+    Passing(Box<Passing>),
 }
 
 /// The log of a non-persistent topic: what came in the present turn of the shard, and nothing else.

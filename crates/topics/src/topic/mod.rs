@@ -31,6 +31,7 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{BookieError, LedgerId};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits};
+use few::OnDemand;
 use ledger::Chain;
 use managed_ledger::{Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position};
 use policies::Effective;
@@ -57,7 +58,7 @@ use crate::outbound::{OutboundBudget, Outboxes};
 pub(crate) use self::followers::compaction::ReadsCompacted;
 pub(crate) use self::followers::transactions::{place, position_of};
 pub use self::idleness::Retired;
-pub(crate) use self::log::{Passing, TopicLog};
+pub(crate) use self::log::TopicLog;
 pub(crate) use self::pending_acks::Holds;
 pub use self::publishing::ProducerNames;
 pub(crate) use self::rates::Rates;
@@ -136,16 +137,16 @@ pub(crate) struct Topic {
     /// To be deleted when it is closed.
     pub delete: Option<Reply<()>>,
     /// The shard takes them and lets them run.
-    pub new_ack_logs: Vec<AckLog>,
+    pub new_ack_logs: OnDemand<Vec<AckLog>>,
 
     publishing: Publishing,
     consuming: Consuming,
     followers: Followers,
     /// What the managed ledger has been asked for, by token, and what happens when it answers.
-    waiting: FxHashMap<u64, Waiting>,
+    waiting: OnDemand<FxHashMap<u64, Waiting>>,
     /// Entries being read for somebody, by reader.
-    looks: FxHashMap<u64, Look>,
-    property_changes: VecDeque<PendingChanges>,
+    looks: OnDemand<FxHashMap<u64, Look>>,
+    property_changes: OnDemand<VecDeque<PendingChanges>>,
     /// It is being terminated, or is.
     terminating: bool,
     tokens: Tokens,
@@ -167,7 +168,7 @@ enum State {
     Open,
     /// A write failed: the producers are closed as soon as their publishes are answered, and new ones are refused until
     /// writes are possible again, so that what is sent again comes in order. The cause is for those who are refused.
-    Interrupted(BookieError),
+    Interrupted(Box<BookieError>),
     /// The backlog is over its quota: the producers are closed as soon as their publishes are answered, so that nothing is
     /// stored twice. New ones are refused while it is so.
     SendingProducersAway,
@@ -211,13 +212,13 @@ impl Topic {
             liveliness: Liveliness::default(),
             moving: None,
             delete: None,
-            new_ack_logs: Vec::new(),
+            new_ack_logs: OnDemand::default(),
             publishing: Publishing::new(epoch),
             consuming: Consuming::default(),
             followers: Followers::default(),
-            waiting: FxHashMap::default(),
-            looks: FxHashMap::default(),
-            property_changes: VecDeque::new(),
+            waiting: OnDemand::default(),
+            looks: OnDemand::default(),
+            property_changes: OnDemand::default(),
             terminating: false,
             tokens: Tokens::default(),
             upkeep: Upkeep {
@@ -296,7 +297,7 @@ impl Topic {
         };
         match &self.state {
             State::Open | State::SendingProducersAway => Ok(()),
-            State::Interrupted(cause) => refuse(format!("temporarily unavailable: {}", Chain(cause))),
+            State::Interrupted(cause) => refuse(format!("temporarily unavailable: {}", Chain(&**cause))),
             State::Draining { .. } | State::Closing(_) | State::Closed => refuse("already fenced".to_owned()),
         }
     }
@@ -419,7 +420,7 @@ impl Topic {
                 // The managed ledger has said what failed.
                 tracing::info!(topic = %self.name, error = %cause, "disconnecting producers until writes are possible again");
                 if matches!(self.state, State::Open | State::SendingProducersAway) {
-                    self.state = State::Interrupted(cause);
+                    self.state = State::Interrupted(Box::new(cause));
                 }
             }
             Effect::WritesResumed => {
@@ -557,7 +558,7 @@ impl Topic {
                 self.state = State::Closing(std::mem::take(replies));
                 self.disconnect_producers(turn);
                 self.close_deduplication(turn);
-                self.followers.compaction.stop();
+                self.stop_compaction();
                 let token = self.tokens.next(Owner::Requests);
                 self.ledger.close(turn.now, token, turn.effects);
             }
@@ -596,7 +597,7 @@ impl Topic {
         self.waiting.clear();
         self.followers.deduplication = None;
         self.followers.transactions = None;
-        self.followers.compaction.stop();
+        self.stop_compaction();
         self.consuming.returning.clear();
         self.looks.clear();
         self.property_changes.clear();

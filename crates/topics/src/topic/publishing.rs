@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use broker_types::{BrokerError, BrokerErrorKind};
+use few::{FewMap, OnDemand};
 use ledger::Chain;
 use managed_ledger::{AddError, NewEntry, Position};
 use pulsar_proto::message_metadata::delay_of;
-use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use self::access::Access;
@@ -49,7 +49,7 @@ pub(super) struct Producer {
     pub epoch: u64,
     pub access_mode: AccessMode,
     pub peer: Peer,
-    pub metadata: BTreeMap<String, String>,
+    pub metadata: OnDemand<BTreeMap<String, String>>,
     pub supports_partial_producer: bool,
     pub connected_since_ms: u64,
     pub messages_in: u64,
@@ -94,24 +94,24 @@ pub(super) struct LateAnswer {
 
 /// Everybody who writes to a topic, and what is on its way.
 pub(super) struct Publishing {
-    pub producers: FxHashMap<u64, Box<Producer>>,
-    pub by_name: FxHashMap<Arc<str>, u64>,
+    pub producers: FewMap<u64, Box<Producer>>,
+    pub by_name: FewMap<Arc<str>, u64>,
     pub access: Access,
     /// Sent to the managed ledger and not confirmed, in order.
     pub pending: VecDeque<PendingPublish>,
     /// To publishes that were not, in order.
-    late_answers: VecDeque<LateAnswer>,
+    late_answers: OnDemand<VecDeque<LateAnswer>>,
 }
 
 impl Publishing {
     /// `epoch`: of the newest producer that had the topic for itself.
     pub(super) fn new(epoch: Option<u64>) -> Self {
         Self {
-            producers: FxHashMap::default(),
-            by_name: FxHashMap::default(),
+            producers: FewMap::default(),
+            by_name: FewMap::default(),
             access: Access::new(epoch),
             pending: VecDeque::new(),
-            late_answers: VecDeque::new(),
+            late_answers: OnDemand::default(),
         }
     }
 
@@ -122,6 +122,12 @@ impl Publishing {
             let counted = publish.sequence_id.saturating_add(u64::from(publish.sent_messages) - 1);
             Some((&*producer.name, counted.max(publish.highest_sequence_id) as i64, publish.token))
         })
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.pending.shrink_to_fit();
+        self.late_answers.shrink();
+        self.access.shrink();
     }
 
     fn answered(&mut self, token: u64) -> PendingPublish {
@@ -192,7 +198,7 @@ impl Topic {
             epoch: request.epoch,
             access_mode: request.access_mode,
             peer: request.peer,
-            metadata: request.metadata,
+            metadata: request.metadata.into(),
             supports_partial_producer: request.supports_partial_producer,
             connected_since_ms: turn.now.unix_ms,
             messages_in: 0,
@@ -235,7 +241,7 @@ impl Topic {
             let why = format!("Exceeds max allowed delivery delay of {} milliseconds", max.as_millis());
             return self.refuse_publish(key, &publish, &why, turn);
         }
-        if publish.is_transactional && !self.admits(key, &publish, turn) {
+        if publish.transaction.is_some_and(|id| !self.admits(id, key, &publish, turn)) {
             return;
         }
         let token = self.tokens.next(Owner::Publishing);
@@ -302,7 +308,7 @@ impl Topic {
         self.measures.counters.chunks_in += u64::from(publish.is_chunk);
         let latency_us = turn.now.monotonic_us.saturating_sub(publish.since_us);
         turn.env.publishes.add(latency_us);
-        self.measures.storing.get_or_insert_default().written(latency_us, publish.bytes as u64);
+        self.measures.storing.written(latency_us, publish.bytes as u64);
         let Some(producer) = self.publishing.producers.get_mut(&publish.producer) else { return };
         producer.messages_in += u64::from(publish.messages);
         producer.bytes_in += publish.bytes as u64;

@@ -19,7 +19,7 @@ pub(super) struct QuotaChecking {
     quotas: Quotas,
     /// The first message is read whenever a producer comes; else only by checks.
     is_precise: bool,
-    first: Option<FirstMessage>,
+    first: Option<Box<FirstMessage>>,
     /// For size, and for age.
     evictions: [u64; 2],
 }
@@ -70,7 +70,7 @@ impl Topic {
         let since = match behind {
             // Nothing is behind it, whatever was there when it was looked at.
             Some(mark_delete) if mark_delete >= self.ledger.last_confirmed() => None,
-            Some(mark_delete) => match self.upkeep.quota.first.filter(|first| first.is_of(mark_delete)) {
+            Some(mark_delete) => match self.upkeep.quota.first.as_ref().filter(|first| first.is_of(mark_delete)) {
                 Some(first) => first.published_ms.map(Since::Published),
                 None => closed_ms_behind(&storage.ledgers, mark_delete).map(Since::LedgerClosed),
             },
@@ -148,7 +148,7 @@ impl Topic {
     /// Where the backlog begins, if the age of its first message is not known.
     fn behind_unread_message(&self) -> Option<Position> {
         let (_, mark_delete) = self.slowest()?;
-        (!self.upkeep.quota.first.is_some_and(|first| first.is_of(mark_delete))).then_some(mark_delete)
+        (!self.upkeep.quota.first.as_ref().is_some_and(|first| first.is_of(mark_delete))).then_some(mark_delete)
     }
 
     pub(super) fn read_first_message(&mut self, mark_delete: Position, joining: Option<Joining>, turn: &mut Turn<'_>) {
@@ -160,12 +160,12 @@ impl Topic {
     pub(super) fn first_message_read(&mut self, look: FirstLook, entry: Option<&Entry>, turn: &mut Turn<'_>) {
         let published_ms = entry.and_then(|entry| entry.facts.publish_time_ms);
         let first = FirstMessage { mark_delete: look.mark_delete, published_ms, is_fresh: true };
-        self.upkeep.quota.first = Some(first);
+        self.upkeep.quota.first = Some(Box::new(first));
         match look.joining {
             Some(joining) => joining.resume(self, turn),
             None => self.check_quotas(turn),
         }
-        self.upkeep.quota.first = Some(FirstMessage { is_fresh: false, ..first });
+        self.upkeep.quota.first = Some(Box::new(FirstMessage { is_fresh: false, ..first }));
     }
 
     pub(super) fn quota_metrics(&self, storage: &Stats, now: Now) -> BacklogQuotaMetrics {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bookkeeper_proto::LedgerId;
 use broker_types::{iso, iso_opt};
-use managed_ledger::{CursorId, ManagedLedger, Now, Position, ReadCounts, Stats, WriteState};
+use managed_ledger::{CursorId, ManagedLedger, Now, Position, Stats, WriteState};
 
 use super::backlog_quota::bytes_behind;
 use super::followers::is_reserved;
@@ -41,7 +41,7 @@ pub(super) struct Measures {
     pub rates: Rates<4>,
     /// Of a non-persistent topic: what the door had no room for.
     pub dropped: DropRate,
-    pub storing: Option<Box<Storing>>,
+    pub storing: Storing,
 }
 
 impl Measures {
@@ -51,7 +51,7 @@ impl Measures {
             window: Window::new(now_ms),
             rates: Rates::default(),
             dropped: DropRate::default(),
-            storing: None,
+            storing: Storing::default(),
         }
     }
 }
@@ -85,11 +85,8 @@ impl Topic {
         let counters = &self.measures.counters;
         self.measures.rates.roll([counters.messages_in, counters.bytes_in, messages_out, bytes_out], elapsed_ms);
         self.measures.dropped.roll(elapsed_ms);
-        let reads = self.ledger.managed().map(ManagedLedger::read_counts).unwrap_or_default();
-        if self.measures.storing.is_some() || reads != ReadCounts::default() {
-            let written = self.measures.counters.entries_in;
-            self.measures.storing.get_or_insert_default().roll(written, reads, elapsed_ms);
-        }
+        let reads = self.ledger.managed_mut().map(ManagedLedger::take_read_counts).unwrap_or_default();
+        self.measures.storing.roll(reads, elapsed_ms);
         for producer in self.publishing.producers.values_mut() {
             producer.rates.roll([producer.messages_in, producer.bytes_in, producer.chunks_in], elapsed_ms);
             producer.dropped.roll(elapsed_ms);
@@ -147,7 +144,7 @@ impl Topic {
                     connected_since: iso(producer.connected_since_ms),
                     client_version: producer.peer.client_version.as_deref().map(str::to_owned),
                     supports_partial_producer: producer.supports_partial_producer,
-                    metadata: producer.metadata.clone(),
+                    metadata: BTreeMap::clone(&producer.metadata),
                 }
             }));
         }
@@ -211,7 +208,7 @@ impl Topic {
         now: Now,
     ) -> SubscriptionStats {
         let backlog = self.readable_backlog(subscription.cursor);
-        let delayed = backlog.min(subscription.delayed(now.unix_ms) as u64);
+        let delayed = subscription.delayed_of(backlog, now.unix_ms);
         let mark_delete = self.ledger.mark_delete(subscription.cursor);
         let backlog_size = mark_delete.map_or(0, |position| bytes_behind(&storage.ledgers, position));
         let counters = subscription.counters;
@@ -353,7 +350,7 @@ impl Topic {
             backlog_size: self.slowest().map_or(0, |(_, position)| bytes_behind(&storage.ledgers, position)),
             backlog_quota: self.quota_metrics(&storage, now),
             cached_bytes: storage.cached_bytes as u64,
-            storage: self.measures.storing.as_ref().map(|storing| Box::new(*storing.last())),
+            storage: self.measures.storing.last().map(Box::new),
             transactions: self.transaction_counts(),
             subscription_metrics,
             producer_metrics,
@@ -392,7 +389,7 @@ impl Topic {
             subscription: subscription.name.to_string(),
             transactions: subscription.holds.as_ref().map(|holds| holds.ends()),
             backlog,
-            delayed: backlog.min(subscription.delayed(now.unix_ms) as u64),
+            delayed: subscription.delayed_of(backlog, now.unix_ms),
             unacked: subscription.unacked(),
             consumers: subscription.consumers().len() as u64,
             msg_out: counters.messages_out,

@@ -4,8 +4,6 @@ use std::cell::Cell;
 
 use managed_ledger::ReadCounts;
 
-use super::rates::Rates;
-
 /// Counts by range, of one window of time. Each range ends at its bound, and the last has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spread<const N: usize> {
@@ -86,41 +84,49 @@ impl StorageMetrics {
     }
 }
 
-/// Of a topic that is written or read: one that is not keeps none.
+/// Of a topic. A window in which it is neither written nor read takes no room.
 #[derive(Default)]
 pub(super) struct Storing {
-    latency: Spread<10>,
-    entry_bytes: Spread<9>,
-    rates: Rates<5>,
-    before: ReadCounts,
-    last: StorageMetrics,
+    present: Option<Box<Written>>,
+    last: Option<Box<StorageMetrics>>,
+    was_used: bool,
+}
+
+#[derive(Default)]
+struct Written {
+    latency_us: Spread<10>,
+    bytes: Spread<9>,
 }
 
 impl Storing {
     pub(super) fn written(&mut self, latency_us: u64, bytes: u64) {
-        self.latency.add(&LATENCY_US, latency_us);
-        self.entry_bytes.add(&ENTRY_BYTES, bytes);
+        let present = self.present.get_or_insert_default();
+        present.latency_us.add(&LATENCY_US, latency_us);
+        present.bytes.add(&ENTRY_BYTES, bytes);
+        self.was_used = true;
     }
 
-    /// A window has ended. `written`: entries so far.
-    pub(super) fn roll(&mut self, written: u64, reads: ReadCounts, elapsed_ms: u64) {
-        let present = [written, reads.cached, reads.cached_bytes, reads.fetched, reads.fetched_bytes];
-        self.rates.roll(present, elapsed_ms);
-        let [write_rate, cached, cached_bytes, fetched, fetched_bytes] = self.rates.per_second();
-        self.last = StorageMetrics {
-            write_latency_us: std::mem::take(&mut self.latency),
-            entry_bytes: std::mem::take(&mut self.entry_bytes),
-            write_rate,
-            cached: ReadRate { entries: cached, bytes: cached_bytes },
-            fetched: ReadRate { entries: fetched, bytes: fetched_bytes },
-            read: reads.cached + reads.fetched - self.before.cached - self.before.fetched,
-            evicted: reads.evicted - self.before.evicted,
+    /// A window has ended, in which there were these reads.
+    pub(super) fn roll(&mut self, reads: ReadCounts, elapsed_ms: u64) {
+        let is_used = self.present.is_some() || reads != ReadCounts::default();
+        let written = self.present.take().map_or_else(Written::default, |written| *written);
+        let rate = |count: u64| count as f64 * 1000.0 / elapsed_ms.max(1) as f64;
+        let last = StorageMetrics {
+            write_latency_us: written.latency_us,
+            entry_bytes: written.bytes,
+            write_rate: rate(written.bytes.count()),
+            cached: ReadRate { entries: rate(reads.cached), bytes: rate(reads.cached_bytes) },
+            fetched: ReadRate { entries: rate(reads.fetched), bytes: rate(reads.fetched_bytes) },
+            read: reads.cached + reads.fetched,
+            evicted: reads.evicted,
         };
-        self.before = reads;
+        self.last = is_used.then(|| Box::new(last));
+        self.was_used |= is_used;
     }
 
-    pub(super) fn last(&self) -> &StorageMetrics {
-        &self.last
+    /// `None`: it has not been used since it was opened.
+    pub(super) fn last(&self) -> Option<StorageMetrics> {
+        self.was_used.then(|| self.last.as_deref().copied().unwrap_or_default())
     }
 }
 
@@ -206,21 +212,24 @@ mod tests {
     #[test]
     fn each_value_counts_in_the_range_that_ends_at_or_above_it() {
         let mut storing = Storing::default();
+        storing.roll(ReadCounts::default(), 60_000);
+        assert_eq!(storing.last(), None);
         for (latency, bytes) in [(1, 1), (500, 128), (501, 129), (1_000_000, 1 << 20), (1_000_001, (1 << 20) + 1)] {
             storing.written(latency, bytes);
         }
-        assert_eq!(*storing.last(), StorageMetrics::default(), "the window is not over");
+        assert_eq!(storing.last(), Some(StorageMetrics::default()), "the window is not over");
         let reads = ReadCounts { cached: 30, cached_bytes: 3000, fetched: 6, fetched_bytes: 600, evicted: 2 };
-        storing.roll(5, reads, 60_000);
-        let last = *storing.last();
+        storing.roll(reads, 60_000);
+        let last = storing.last().unwrap();
+        assert_eq!(last.write_rate, 5.0 / 60.0);
         assert_eq!(last.write_latency_us, Spread { counts: [2, 1, 0, 0, 0, 0, 0, 0, 1, 1], sum: 2_001_003 });
         assert_eq!(last.entry_bytes, Spread { counts: [2, 1, 0, 0, 0, 0, 0, 1, 1], sum: 258 + (2 << 20) + 1 });
         assert_eq!(
             (last.cached, last.fetched.entries, last.read, last.evicted),
             (ReadRate { entries: 0.5, bytes: 50.0 }, 0.1, 36, 2)
         );
-        storing.roll(5, reads, 60_000);
-        assert_eq!(*storing.last(), StorageMetrics::default(), "nothing since");
+        storing.roll(ReadCounts::default(), 60_000);
+        assert_eq!(storing.last(), Some(StorageMetrics::default()), "nothing since");
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, DelayLimits};
+use few::{FewMap, OnDemand};
 use managed_ledger::{CursorError, CursorId, InitialPosition as CursorStart, NewCursor, Position, Scanned};
 use rustc_hash::FxHashMap;
 use transactions::TxnId;
@@ -115,15 +116,15 @@ const ABANDONED_MS: u64 = 5 * 60 * 1000;
 /// Everybody who reads from a topic.
 #[derive(Default)]
 pub(super) struct Consuming {
-    pub subscriptions: FxHashMap<Arc<str>, Box<Subscription>>,
+    pub subscriptions: FewMap<Arc<str>, Box<Subscription>>,
     /// Names of those that have had to wait for a read, by their numbers as readers.
-    pub readers: FxHashMap<u64, Arc<str>>,
+    pub readers: OnDemand<FxHashMap<u64, Arc<str>>>,
     /// Consumer key to the name of its subscription.
-    pub consumers: FxHashMap<u64, Arc<str>>,
+    pub consumers: FewMap<u64, Arc<str>>,
     /// Durable subscriptions being created, and who wants to join them.
-    pub creating: FxHashMap<Arc<str>, Vec<Joining>>,
+    pub creating: OnDemand<FxHashMap<Arc<str>, Vec<Joining>>>,
     /// Consumers that came while their subscription was being moved.
-    pub returning: FxHashMap<Arc<str>, Vec<Joining>>,
+    pub returning: OnDemand<FxHashMap<Arc<str>, Vec<Joining>>>,
 }
 
 impl Consuming {

@@ -252,7 +252,7 @@ impl Message {
             payload_crc: crc32c::crc32c(&payload),
             payload,
             is_chunk: false,
-            is_transactional: false,
+            transaction: None,
         }
     }
 

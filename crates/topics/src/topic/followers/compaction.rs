@@ -9,11 +9,12 @@
 
 mod reading;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log, is_system};
 use compaction::{BYTES_PER_KEY, Rules};
+use few::Unused;
 use ledger::Chain;
 use managed_ledger::{Ack, CursorError, CursorId, InitialPosition, ManagedLedger, Now, Position};
 
@@ -107,6 +108,13 @@ impl Default for Compaction {
     }
 }
 
+impl Unused for Compaction {
+    fn unused() -> &'static Self {
+        static UNUSED: LazyLock<Compaction> = LazyLock::new(Compaction::default);
+        &UNUSED
+    }
+}
+
 impl Compaction {
     pub(in crate::topic) fn stats(&self) -> CompactionStats {
         self.stats.clone()
@@ -130,14 +138,6 @@ impl Compaction {
     /// Ledgers that go with the topic.
     pub(in crate::topic) fn ledgers(&self) -> Vec<LedgerId> {
         self.latest_ledger().into_iter().chain(self.obsolete.iter().map(|one| one.ledger)).collect()
-    }
-
-    /// What is being written is not needed: the next owner of the topic deletes it.
-    pub(in crate::topic) fn stop(&mut self) {
-        self.step = Step::Idle;
-        self.is_wanted = false;
-        // Who waits learns from the dropped reply.
-        self.asking.clear();
     }
 
     fn latest_ledger(&self) -> Option<LedgerId> {
@@ -207,7 +207,7 @@ impl Topic {
         if let Some(cursor) = self.compaction_cursor()
             && let Some(stats) = self.ledger.cursor_stats(cursor, 0)
         {
-            let compaction = &mut self.followers.compaction;
+            let compaction = &mut *self.followers.compaction;
             for (name, ledger) in stats.properties {
                 let ledger = LedgerId(ledger);
                 if name == LEDGER {
@@ -220,6 +220,20 @@ impl Topic {
             compaction.delete_obsolete(turn.chores);
         }
         self.settle_compaction(turn);
+    }
+
+    /// What is being written is not needed: the next owner of the topic deletes it.
+    pub(in crate::topic) fn stop_compaction(&mut self) {
+        let Some(compaction) = self.followers.compaction.if_used() else { return };
+        compaction.step = Step::Idle;
+        compaction.is_wanted = false;
+        // Who waits learns from the dropped reply.
+        compaction.asking.clear();
+    }
+
+    /// It has not been compacted, and no policy or request says that it shall be.
+    fn is_left_uncompacted(&mut self) -> bool {
+        self.followers.compaction.if_used().is_none() && self.compaction_threshold().is_none()
     }
 
     /// `None`: it is compacted only when somebody asks for it.
@@ -243,7 +257,7 @@ impl Topic {
     }
 
     fn begin_compaction(&mut self, turn: &mut Turn<'_>) {
-        let compaction = &mut self.followers.compaction;
+        let compaction = &mut *self.followers.compaction;
         compaction.is_wanted = true;
         compaction.started_ms = turn.now.unix_ms;
         self.settle_compaction(turn);
@@ -257,10 +271,13 @@ impl Topic {
     /// Begins what is wanted, unless it is under way. The cursor is there before there is anything to compact, so that nothing is
     /// trimmed unseen.
     pub(in crate::topic) fn settle_compaction(&mut self, turn: &mut Turn<'_>) {
+        if self.is_left_uncompacted() {
+            return;
+        }
         let is_automatic = self.compaction_threshold().is_some();
         let cursor = self.compaction_cursor();
         let is_staying = self.is_staying();
-        let compaction = &mut self.followers.compaction;
+        let compaction = &mut *self.followers.compaction;
         if !is_staying || compaction.cursor.is_busy() || !matches!(compaction.step, Step::Idle) {
             return;
         }
@@ -293,7 +310,7 @@ impl Topic {
         turn: &mut Turn<'_>,
     ) {
         let is_staying = self.is_staying();
-        let compaction = &mut self.followers.compaction;
+        let compaction = &mut *self.followers.compaction;
         if !compaction.cursor.is_done(token) || !is_staying {
             return;
         }
@@ -327,7 +344,7 @@ impl Topic {
     /// Sends for the new ledger, whose id is written down.
     fn write_compacted(&mut self, ledger: LedgerId, turn: &mut Turn<'_>) {
         let config = &turn.env.config;
-        let compaction = &mut self.followers.compaction;
+        let compaction = &mut *self.followers.compaction;
         let previous = match &compaction.latest {
             Latest::Open(compacted) => Some(compacted.clone()),
             Latest::None | Latest::Opening(_) | Latest::Unreadable { .. } => None,
@@ -356,7 +373,7 @@ impl Topic {
 
     /// The cursor names the new ledger, and that is durable.
     fn compacted(&mut self, compacted: Compacted, turn: &mut Turn<'_>) {
-        let compaction = &mut self.followers.compaction;
+        let compaction = &mut *self.followers.compaction;
         let (ledger, entries) = (compacted.ledger, compacted.last.0 + 1);
         compaction.latest = Latest::Open(Arc::new(compacted));
         compaction.succeeded(turn.now);
@@ -392,7 +409,7 @@ impl Topic {
             // Whatever was written is named by the cursor as a ledger that goes.
             return;
         }
-        let compaction = &mut self.followers.compaction;
+        let compaction = &mut *self.followers.compaction;
         match (done, &compaction.step) {
             (ChoreDone::Delays(done), _) => self.delay_done(*done, turn),
             (ChoreDone::IdDrawn(Ok(ledger)), Step::Drawing) => {
@@ -458,7 +475,7 @@ impl Topic {
     }
 
     fn write_compaction_cursor(&mut self, ledger: Option<LedgerId>, turn: &mut Turn<'_>) {
-        let compaction = &mut self.followers.compaction;
+        let compaction = &mut *self.followers.compaction;
         let properties = compaction.properties(ledger);
         if let Some(log) = self.ledger.managed_mut()
             && let Some(cursor) = log.cursor_named(CURSOR)
@@ -469,9 +486,12 @@ impl Topic {
 
     /// To be called once a second.
     pub(in crate::topic) fn tick_compaction(&mut self, turn: &mut Turn<'_>) {
+        if self.is_left_uncompacted() {
+            return;
+        }
         let now_ms = turn.now.monotonic_ms;
         let cursor = self.compaction_cursor();
-        let compaction = &mut self.followers.compaction;
+        let compaction = &mut *self.followers.compaction;
         if let Latest::Unreadable { ledger, .. } = compaction.latest
             && compaction.backoff.is_due(now_ms)
             && let Some(mark_delete) = cursor.and_then(|cursor| self.ledger.mark_delete(cursor))

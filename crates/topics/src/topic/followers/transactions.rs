@@ -380,8 +380,7 @@ impl Topic {
     }
 
     /// Whether a message of a transaction may be stored: not if that has ended. Then its producer is told in its turn.
-    pub(in crate::topic) fn admits(&mut self, key: u64, publish: &Publish, turn: &mut Turn<'_>) -> bool {
-        let Some(Role::Message(id)) = role_of(&publish.payload) else { return true };
+    pub(in crate::topic) fn admits(&mut self, id: TxnId, key: u64, publish: &Publish, turn: &mut Turn<'_>) -> bool {
         let why = if self.ledger.managed().is_none() {
             format!("topic {} is non-persistent: it takes part in no transactions", self.name)
         } else {

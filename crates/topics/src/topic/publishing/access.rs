@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use broker_types::{BrokerError, BrokerErrorKind};
+use few::OnDemand;
 
 use crate::mailbox::Reply;
 use crate::producing::{AccessMode, NewProducer, ProducerOutcome};
@@ -23,7 +24,7 @@ pub(in crate::topic) struct Access {
     pub epoch: Option<u64>,
     holder: Holder,
     /// In the order in which they came.
-    waiting: VecDeque<Applicant>,
+    waiting: OnDemand<VecDeque<Applicant>>,
 }
 
 #[derive(Default)]
@@ -60,6 +61,10 @@ impl Access {
 
     pub(in crate::topic) fn waiting(&self) -> usize {
         self.waiting.iter().filter(|applicant| !applicant.reply.is_closed()).count()
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.waiting.shrink();
     }
 
     /// Whether the producer has the topic for itself.
@@ -116,7 +121,9 @@ impl Topic {
         }
         let queued = request.queued.take();
         let applicant = Applicant { request, reply };
-        self.publishing.access.waiting.retain(|waiting| !waiting.reply.is_closed());
+        if let Some(waiting) = self.publishing.access.waiting.if_used() {
+            waiting.retain(|waiting| !waiting.reply.is_closed());
+        }
         let is_taken = self.publishing.access.is_taken() || !self.publishing.access.waiting.is_empty();
         let fenced = BrokerErrorKind::ProducerFenced;
         match applicant.request.access_mode {
@@ -142,7 +149,7 @@ impl Topic {
                 if let Err(error) = self.publishing.access.check_epoch(&applicant.request) {
                     return applicant.refuse(error.kind, error.message);
                 }
-                let mut out = std::mem::take(&mut self.publishing.access.waiting);
+                let mut out = self.publishing.access.waiting.take_all();
                 if let Holder::Coming { applicant, .. } = std::mem::take(&mut self.publishing.access.holder) {
                     out.push_front(applicant);
                 }
@@ -215,7 +222,7 @@ impl Topic {
             && self.publishing.producers.is_empty()
             && matches!(self.state, State::Open)
             && self.followers.deduplication.as_ref().is_none_or(|one| one.lets_producers_in())
-            && let Some(next) = self.publishing.access.waiting.pop_front()
+            && let Some(next) = self.publishing.access.waiting.if_used().and_then(VecDeque::pop_front)
         {
             if !next.reply.is_closed() {
                 self.claim(next, turn);
@@ -230,7 +237,7 @@ impl Topic {
         {
             applicant.refuse(error.kind, error.message.clone());
         }
-        for applicant in self.publishing.access.waiting.drain(..) {
+        for applicant in self.publishing.access.waiting.take_all() {
             applicant.refuse(error.kind, error.message.clone());
         }
     }

@@ -57,7 +57,7 @@ pub(super) fn behind(stored: i64, publish: &Publish, max_bytes: usize) -> Option
         payload: block.into_bytes(),
         payload_crc,
         is_chunk: publish.is_chunk,
-        is_transactional: publish.is_transactional,
+        transaction: publish.transaction,
     })
 }
 
@@ -103,7 +103,7 @@ mod tests {
             payload_crc: block.verify().unwrap(),
             payload: block.into_bytes(),
             is_chunk: false,
-            is_transactional: false,
+            transaction: None,
         }
     }
 

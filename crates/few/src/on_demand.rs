@@ -1,0 +1,114 @@
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{Deref, DerefMut};
+
+use rustc_hash::{FxBuildHasher, FxHashMap};
+
+/// Reads as `T::default()` until it is first borrowed mutably, which allocates it.
+#[derive(Clone, Debug)]
+pub struct OnDemand<T>(Option<Box<T>>);
+
+pub trait Unused: Default + 'static {
+    /// One `Self::default()` for all.
+    fn unused() -> &'static Self;
+}
+
+/// What is as good as new when it holds nothing.
+pub trait Collection {
+    fn holds_nothing(&self) -> bool;
+}
+
+impl<T> OnDemand<T> {
+    /// Borrows it mutably, unless that would allocate it.
+    pub fn if_used(&mut self) -> Option<&mut T> {
+        self.0.as_deref_mut()
+    }
+
+    /// Leaves it unused.
+    pub fn take_all(&mut self) -> T
+    where
+        T: Default,
+    {
+        self.0.take().map_or_else(T::default, |used| *used)
+    }
+
+    pub fn clear(&mut self) {
+        self.0 = None;
+    }
+
+    /// Gives back its room if it holds nothing.
+    pub fn shrink(&mut self)
+    where
+        T: Collection,
+    {
+        self.0.take_if(|used| used.holds_nothing());
+    }
+}
+
+impl<T> Default for OnDemand<T> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
+
+impl<T: Collection> From<T> for OnDemand<T> {
+    fn from(collection: T) -> Self {
+        Self((!collection.holds_nothing()).then(|| Box::new(collection)))
+    }
+}
+
+impl<T: Unused> Deref for OnDemand<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.0.as_deref().unwrap_or_else(|| T::unused())
+    }
+}
+
+impl<T: Unused> DerefMut for OnDemand<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        self.0.get_or_insert_default()
+    }
+}
+
+macro_rules! collections {
+    ($($name:ident<$($part:ident),*> = $empty:expr;)*) => {$(
+        impl<$($part: 'static),*> Unused for $name<$($part),*> {
+            fn unused() -> &'static Self {
+                const { &$empty }
+            }
+        }
+
+        impl<$($part),*> Collection for $name<$($part),*> {
+            fn holds_nothing(&self) -> bool {
+                self.is_empty()
+            }
+        }
+    )*};
+}
+
+collections! {
+    Vec<T> = Vec::new();
+    VecDeque<T> = VecDeque::new();
+    BTreeMap<K, V> = BTreeMap::new();
+    FxHashMap<K, V> = FxHashMap::with_hasher(FxBuildHasher);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_takes_room_from_the_first_change_until_it_is_empty_and_shrunk() {
+        let mut list = OnDemand::from(Vec::new());
+        assert!(list.is_empty() && list.if_used().is_none());
+        list.push(7);
+        list.shrink();
+        assert_eq!(list.pop(), Some(7));
+        assert!(list.if_used().is_some());
+        list.shrink();
+        assert!(list.if_used().is_none());
+        list.push(8);
+        assert_eq!(list.take_all(), [8]);
+        assert!(list.if_used().is_none());
+    }
+}
