@@ -11,7 +11,7 @@ use pulsar_proto::transaction::TxnId;
 use tokio::sync::{mpsc, oneshot};
 use topics::TopicRequest;
 use transactions::Coordinator;
-use transactions::coordinator::{Effect, Event, Participant, Refusal, Request, RequestId, Status};
+use transactions::coordinator::{Effect, Event, Participant, Refusal, Request, RequestId, Status, Step};
 use transactions::formats::transaction_log;
 
 use super::record_log::{Found, RecordLog};
@@ -20,6 +20,9 @@ use crate::serving::{Broker, Creation};
 
 /// The node of the log names an id so far ahead that none has been given out behind it. It stays when all records are gone.
 const RESERVED: u64 = 1 << 20;
+
+/// So long the last record of a transaction waits for company. Nobody waits for it, but whoever begins the next one would wait for its sync.
+const LAST_RECORD_MS: u64 = 5;
 
 /// What comes back to a coordinator from its own tasks.
 enum News {
@@ -48,6 +51,8 @@ pub(super) struct Coordinating {
     /// Below that ids may be given out.
     reserved: u64,
     is_reserving: bool,
+    /// When records that are held back are written at the latest.
+    flush_ms: Option<u64>,
     recovered_ms: (u64, u64),
 }
 
@@ -108,6 +113,7 @@ impl Coordinating {
             topic,
             reserved,
             is_reserving: false,
+            flush_ms: None,
             recovered_ms: (began_ms, unix_ms()),
         })
     }
@@ -116,14 +122,13 @@ impl Coordinating {
     pub(super) async fn run(mut self, mut asked: mpsc::Receiver<Asked>) {
         let (tell, mut told) = mpsc::unbounded_channel();
         self.perform(&tell);
-        // One timer for all turns, which is only ever put forward: a transaction that ends in time costs none.
+        // One timer for all turns, which is only ever put forward: a row of transactions sets it once in a while, not for each.
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut alarm_ms = None;
         while self.core.newest().is_none_or(|newest| newest < self.reserved) {
             self.reserve_more(&tell);
-            if let Some(due_ms) =
-                self.core.next_time_ms().filter(|due_ms| alarm_ms.is_none_or(|set_ms| *due_ms < set_ms))
-            {
+            let next_ms = self.core.next_time_ms().into_iter().chain(self.flush_ms).min();
+            if let Some(due_ms) = next_ms.filter(|due_ms| alarm_ms.is_none_or(|set_ms| *due_ms < set_ms)) {
                 alarm_ms = Some(due_ms);
                 // The wall clock may jump.
                 let wait_ms = due_ms.saturating_sub(unix_ms()).min(60_000);
@@ -151,7 +156,11 @@ impl Coordinating {
                     None => continue,
                 },
                 () = alarm.as_mut(), if alarm_ms.is_some() => {
-                    alarm_ms = None;
+                    // Compared with the time that was asked for: the wall clock may have been set back since.
+                    let rung_ms = alarm_ms.take();
+                    if self.flush_ms.take_if(|due_ms| Some(*due_ms) <= rung_ms).is_some() {
+                        self.log.flush();
+                    }
                     Event::TimePasses
                 }
             };
@@ -216,7 +225,14 @@ impl Coordinating {
     fn perform(&mut self, tell: &mpsc::UnboundedSender<News>) {
         for effect in self.effects.drain(..) {
             match effect {
-                Effect::Write(record) => self.log.write(transaction_log::write(&record)),
+                Effect::Write(record) if is_last(&record.what) => {
+                    self.log.write_later(transaction_log::write(&record));
+                    self.flush_ms.get_or_insert(record.written_ms + LAST_RECORD_MS);
+                }
+                Effect::Write(record) => {
+                    self.log.write(transaction_log::write(&record));
+                    self.flush_ms = None;
+                }
                 Effect::Forget(records) => self.log.forget(records.into_iter().map(position_of)),
                 Effect::Answer { request, result } => {
                     self.broker.inner().coordinators.given_out.lock().note(self.id, self.core.newest());
@@ -235,6 +251,10 @@ impl Coordinating {
             }
         }
     }
+}
+
+fn is_last(step: &Step) -> bool {
+    matches!(step, Step::Move { to: Status::Committed | Status::Aborted, .. })
 }
 
 async fn reserve(broker: &Broker, log: &TopicName, reserved: u64) -> Result<(), BrokerError> {

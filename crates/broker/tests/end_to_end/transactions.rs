@@ -360,3 +360,14 @@ async fn transactions_end_after_a_restart_although_no_client_comes_back() {
     assert_eq!(client.messages(1).await, "b");
     broker.shutdown().await;
 }
+
+#[tokio::test]
+async fn the_last_record_of_a_transaction_is_written_although_no_other_follows() {
+    let world = World::new();
+    let broker = coordinating(&world).await;
+    let id = begin(&broker).await.unwrap();
+    finish(&broker, id, Outcome::Committed).await.unwrap();
+    let is_over = async || (broker.running_coordinators().await[&0].oldest > id.sequence).then_some(());
+    eventually("the coordinator forgets it", is_over).await;
+    broker.shutdown().await;
+}
