@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -15,6 +16,9 @@ use super::process::{self, Meter};
 use super::server::Folder;
 use super::{floor, kafka, locked, patiently};
 use crate::run::{Failed, block_on, failed};
+
+/// The first acknowledgement of a subscription makes a ledger, once. That is not what a message costs, so it is waited for.
+const FOR_A_CURSOR_LEDGER: Duration = Duration::from_micros(300);
 
 pub(crate) fn run(plan: &Plan, pace: Pace, disturbance: Option<Disturbance>) -> Result<Figures, Failed> {
     if plan.target.kind.is_kafka() {
@@ -37,6 +41,7 @@ pub(crate) fn run(plan: &Plan, pace: Pace, disturbance: Option<Disturbance>) -> 
         });
         ending.run(async {
             patiently("the first message of every topic", passed(&load, plan.shape.topics)).await?;
+            sleep(FOR_A_CURSOR_LEDGER.mul_f64(plan.shape.topics as f64)).await;
             match disturbance {
                 None => steady(&load, pace).await,
                 Some(disturbance) => disturbed(&load, disturbance).await,

@@ -45,6 +45,9 @@ pub(crate) fn create(plan: &Plan, topics: u64, server: &mut Server) -> Result<Fi
     server.kill_and_restart()?;
     server.wait_until_healthy()?;
     figures.compare("first publish after kill -9 ms", ms(server.publish_to(&pulsar::topic(&plan, topics / 2))?));
+    server.stop_and_restart()?;
+    server.wait_until_healthy()?;
+    figures.compare("after a stop ms", ms(server.publish_to(&pulsar::topic(&plan, topics / 3))?));
     Ok(figures)
 }
 

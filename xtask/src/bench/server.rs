@@ -116,6 +116,17 @@ impl Server {
 
     /// A clean stop.
     pub(crate) fn stop(mut self) -> Result<(), Failed> {
+        self.terminate()
+    }
+
+    /// A clean stop and the same folder again. The clock starts anew.
+    pub(crate) fn stop_and_restart(&mut self) -> Result<(), Failed> {
+        self.terminate()?;
+        (self.child, self.started) = spawn(&mut self.command)?;
+        Ok(())
+    }
+
+    fn terminate(&mut self) -> Result<(), Failed> {
         run::command("kill", &["-TERM", &self.child.id().to_string()], &[])?;
         let status = self.child.wait().map_err(|error| Failed(format!("cannot wait for the server: {error}")))?;
         if status.success() { Ok(()) } else { Err(Failed(format!("the server did not stop cleanly: {status}"))) }
