@@ -39,7 +39,7 @@ pub(crate) struct Collecting {
 }
 
 impl Collecting {
-    /// On a thread of its own: the store is read on the thread that asks, and this one has to accept clients.
+    /// On the blocking pool: the store is read on the thread that asks, and this one has to accept clients.
     pub(crate) fn begin(
         bookie: Arc<Bookie>,
         access: Arc<dyn BookieAccess>,
