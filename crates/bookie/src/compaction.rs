@@ -268,12 +268,6 @@ impl Compactor {
         if let (Want::Below(_), Some(run)) = (want, &self.run) {
             candidates.retain(|candidate| candidate.id < run.end);
         }
-        if let Want::Crumbs(_) = want {
-            // One that was sealed early is mostly a hole, and takes no room.
-            let state = self.shared.state.read();
-            let was_filled = |id| state.segments.get(&id).is_some_and(|segment| segment.end > segment.file_bytes / 2);
-            candidates.retain(|candidate| candidate.tier == Tier::Sorted || was_filled(candidate.id));
-        }
         let chosen = choice::choose(candidates, want, self.limits());
         if chosen.is_empty() {
             return false;
@@ -427,6 +421,7 @@ fn candidate(segment: &Segment) -> Candidate {
         id: segment.stamp.generation,
         tier: segment.tier,
         used_bytes,
+        was_filled: segment.end > segment.file_bytes / 2,
         live_bytes: segment.live_bytes,
         entries: (segment.totals.entries as f64 * live_share).ceil() as u64,
     }
@@ -441,7 +436,7 @@ pub(crate) fn reclaimable_bytes(state: &LogState, config: &CompactionConfig) -> 
 
 /// How many bytes a live ledger has in the segment, on average.
 fn mean_run_bytes(state: &LogState, segment: &Segment) -> u64 {
-    let is_live = |id: &&bookkeeper_proto::LedgerId| state.ledgers.get(id).is_some_and(|ledger| !ledger.deleted);
+    let is_live = |id: &bookkeeper_proto::LedgerId| state.ledgers.get(id).is_some_and(|ledger| !ledger.deleted);
     let ledgers = segment.ledgers().filter(is_live).count() as u64;
     segment.live_bytes.checked_div(ledgers).unwrap_or(u64::MAX)
 }

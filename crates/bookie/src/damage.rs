@@ -4,7 +4,6 @@
 //! says which ledgers may have lost something, and all others are free of doubt.
 
 use bookkeeper_proto::LedgerId;
-use rustc_hash::FxHashMap;
 
 use crate::format::LedgerHash;
 use crate::state::NUMBER_KEEPER;
@@ -86,9 +85,11 @@ impl Suspects {
 /// The ledgers that the last commits wrote to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Trail {
-    /// With the sequence number of the last commit that wrote to it.
-    ledgers: FxHashMap<LedgerId, u64>,
-    /// Every ledger that a commit from this sequence number on wrote to is in `ledgers`.
+    /// Sorted; each once, with the sequence number of the last commit that wrote to it.
+    ledgers: Vec<(LedgerId, u64)>,
+    /// The same for those that are not among them yet, as they came: some several times.
+    new: Vec<(LedgerId, u64)>,
+    /// Every ledger that a commit from this sequence number on wrote to is in one of the two.
     complete_from: u64,
 }
 
@@ -104,13 +105,15 @@ const LISTED_LEN: usize = 16;
 impl Trail {
     /// Of a log whose next commit has this sequence number.
     pub(crate) fn starting_at(sequence: u64) -> Trail {
-        Trail { ledgers: FxHashMap::default(), complete_from: sequence }
+        Trail { ledgers: Vec::new(), new: Vec::new(), complete_from: sequence }
     }
 
     /// The commit with this sequence number, higher than all before, wrote to the ledger.
     pub(crate) fn note(&mut self, ledger: LedgerId, sequence: u64) {
-        if ledger != NUMBER_KEEPER {
-            self.ledgers.insert(ledger, sequence);
+        match self.ledgers.binary_search_by_key(&ledger, |(known, _)| *known) {
+            Ok(at) => self.ledgers[at].1 = sequence,
+            Err(_) if ledger == NUMBER_KEEPER => {}
+            Err(_) => self.new.push((ledger, sequence)),
         }
     }
 
@@ -127,18 +130,16 @@ impl Trail {
     ///
     /// Little-endian: sequence number from which it is complete u64, then per ledger: id i64, sequence number u64.
     pub(crate) fn encode(&mut self, sequence: u64, record_bytes: usize) -> Vec<u8> {
+        self.sort_in();
         let reach = sequence.saturating_sub(REACH_COMMITS);
         if self.complete_from < reach {
             self.complete_from = reach;
-            self.ledgers.retain(|_, written| *written >= reach);
+            self.ledgers.retain(|(_, written)| *written >= reach);
         }
         self.keep_newest(Self::max_listed(record_bytes));
-        let mut listed: Vec<(LedgerId, u64)> =
-            self.ledgers.iter().map(|(ledger, written)| (*ledger, *written)).collect();
-        listed.sort_unstable();
-        let mut bytes = Vec::with_capacity(8 + listed.len() * LISTED_LEN);
+        let mut bytes = Vec::with_capacity(8 + self.ledgers.len() * LISTED_LEN);
         bytes.extend_from_slice(&self.complete_from.to_le_bytes());
-        for (ledger, written) in listed {
+        for (ledger, written) in &self.ledgers {
             bytes.extend_from_slice(&ledger.0.to_le_bytes());
             bytes.extend_from_slice(&written.to_le_bytes());
         }
@@ -147,18 +148,29 @@ impl Trail {
 
     /// For who goes through many commits, between two of them: forgets what no trail would list.
     pub(crate) fn forget_surplus(&mut self) {
-        if self.ledgers.len() > 3 * MAX_LISTED {
+        if self.ledgers.len() + self.new.len() > 3 * MAX_LISTED {
+            self.sort_in();
             self.keep_newest(MAX_LISTED);
         }
     }
 
+    fn sort_in(&mut self) {
+        if self.new.is_empty() {
+            return;
+        }
+        self.ledgers.append(&mut self.new);
+        // This sort is quick where most are in order.
+        self.ledgers.sort_by_key(|(ledger, written)| (*ledger, std::cmp::Reverse(*written)));
+        self.ledgers.dedup_by_key(|(ledger, _)| *ledger);
+    }
+
     fn keep_newest(&mut self, max: usize) {
         if self.ledgers.len() > max {
-            let mut written: Vec<u64> = self.ledgers.values().copied().collect();
+            let mut written: Vec<u64> = self.ledgers.iter().map(|(_, written)| *written).collect();
             let (_, newest_left_out, _) = written.select_nth_unstable_by(max, |a, b| b.cmp(a));
             let from = *newest_left_out + 1;
             self.complete_from = self.complete_from.max(from);
-            self.ledgers.retain(|_, written| *written >= from);
+            self.ledgers.retain(|(_, written)| *written >= from);
         }
     }
 
@@ -168,8 +180,10 @@ impl Trail {
         let (listed, []) = listed.as_chunks::<LISTED_LEN>() else { return None };
         let word = |bytes: &[u8]| u64::from_le_bytes(std::array::from_fn(|i| bytes[i]));
         let ledger = |bytes: &[u8; LISTED_LEN]| (LedgerId(word(bytes) as i64), word(&bytes[8..]));
-        let ledgers = listed.iter().map(ledger).collect();
-        Some(Trail { ledgers, complete_from: u64::from_le_bytes(*complete_from) })
+        let mut trail = Trail::starting_at(u64::from_le_bytes(*complete_from));
+        trail.new.extend(listed.iter().map(ledger));
+        trail.sort_in();
+        Some(trail)
     }
 
     /// Who wrote to the commits from this sequence number on.
@@ -177,9 +191,10 @@ impl Trail {
         if sequence < self.complete_from {
             return Suspects::Anybody;
         }
-        let written_since = self.ledgers.iter().filter(|(_, written)| **written >= sequence);
+        let written_since = self.ledgers.iter().chain(&self.new).filter(|(_, written)| *written >= sequence);
         let mut ledgers: Vec<LedgerId> = written_since.map(|(ledger, _)| *ledger).collect();
         ledgers.sort_unstable();
+        ledgers.dedup();
         Suspects::Only(ledgers)
     }
 }

@@ -59,9 +59,9 @@ impl BookieReader {
         for segment in found.segments.iter().filter_map(|id| state.segments.get(id)) {
             match &segment.index {
                 Index::Open(open) => runs.extend(open.get(&ledger).into_iter().flat_map(|run| runs_of(&run.table))),
-                Index::Sealed(sealed) => match sealed.get(&ledger) {
+                Index::Sealed(sealed) => match sealed.get(ledger) {
                     Some(run) if run.is_dense() => runs.push(EntryRun { first: run.first, last: run.last }),
-                    Some(run) => to_load.push((segment.stamp, *run)),
+                    Some(run) => to_load.push((segment.stamp, run)),
                     None => {}
                 },
             }

@@ -1,7 +1,7 @@
 //! Where the entries of one segment lie.
 //!
 //! While a segment takes commits its index is in memory ([`OpenRun`] per ledger). When it is sealed the index goes into the
-//! file behind the last commit, and only a [`SealedRun`] per ledger stays in memory.
+//! file behind the last commit, and only a [`SealedRun`] per ledger stays in memory ([`SealedRuns`]).
 //!
 //! On disk: the summary (see [`encode_summary`]), then one table per ledger. A table whose entry ids have no gap is *dense*:
 //! 8 bytes a slot (offset u32, length u32); else *sparse*: 16 bytes (entry i64, offset u32, length u32), sorted.
@@ -13,6 +13,7 @@ use bookkeeper_proto::{EntryId, LedgerId};
 use rustc_hash::FxHashMap;
 
 use crate::format::{Footer, STATE_LEN, Stamp, StateRecord, round_up};
+use crate::sealed_runs::SealedRuns;
 
 /// Where a record lies in its segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,8 +84,7 @@ impl Table {
         self.slots.len() * 8 + self.others.len() * 40 + 64
     }
 
-    fn encode(&self, dense: bool) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.len() * 16);
+    fn encode(&self, dense: bool, bytes: &mut Vec<u8>) {
         for (entry, location) in self.iter() {
             if !dense {
                 bytes.extend_from_slice(&entry.0.to_le_bytes());
@@ -92,7 +92,6 @@ impl Table {
             bytes.extend_from_slice(&location.offset.to_le_bytes());
             bytes.extend_from_slice(&location.len.to_le_bytes());
         }
-        bytes
     }
 
     /// `None`: these are not the bytes that were written.
@@ -244,7 +243,7 @@ impl SealedRun {
 /// What a sealed segment holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
-    pub(crate) runs: FxHashMap<LedgerId, SealedRun>,
+    pub(crate) runs: SealedRuns,
     /// The last state of each ledger that has one in this segment.
     pub(crate) states: Vec<StateRecord>,
 }
@@ -262,19 +261,19 @@ pub(crate) fn encode(
     runs: &FxHashMap<LedgerId, OpenRun>,
     states: Vec<StateRecord>,
 ) -> (Vec<u8>, Footer, Summary) {
-    let mut ledgers: Vec<&LedgerId> = runs.keys().collect();
-    ledgers.sort();
-    let state_bytes: usize = states.iter().map(|state| state.encode().len()).sum();
-    let summary_len = SUMMARY_HEAD_LEN + ledgers.len() * RUN_LEN + state_bytes;
+    let mut ledgers: Vec<(LedgerId, &OpenRun)> = runs.iter().map(|(ledger, run)| (*ledger, run)).collect();
+    ledgers.sort_unstable_by_key(|(ledger, _)| *ledger);
+    let mut state_bytes = Vec::with_capacity(states.len() * STATE_LEN);
+    states.iter().for_each(|state| state_bytes.append(&mut state.encode()));
+    let summary_len = SUMMARY_HEAD_LEN + ledgers.len() * RUN_LEN + state_bytes.len();
 
     let mut tables = Vec::new();
-    let mut sealed = FxHashMap::default();
+    let mut sealed = Vec::with_capacity(ledgers.len());
     let mut summary = Vec::with_capacity(summary_len);
     for count in [ledgers.len(), states.len()] {
         summary.extend_from_slice(&(count as u32).to_le_bytes());
     }
-    for ledger in ledgers {
-        let run = &runs[ledger];
+    for (ledger, run) in ledgers {
         let mut found = SealedRun {
             first: run.first,
             last: run.last,
@@ -284,25 +283,23 @@ pub(crate) fn encode(
             checksum: 0,
             table_at: end + (summary_len + tables.len()) as u64,
         };
-        let table = run.table.encode(found.is_dense());
-        found.checksum = stamp.checksum(&table);
+        let table_begin = tables.len();
+        run.table.encode(found.is_dense(), &mut tables);
+        found.checksum = stamp.checksum(&tables[table_begin..]);
         let run = found;
-        tables.extend_from_slice(&table);
         for word in [ledger.0, run.first.0, run.last.0, run.lac.0, run.bytes as i64, run.table_at as i64] {
             summary.extend_from_slice(&word.to_le_bytes());
         }
         summary.extend_from_slice(&run.count.to_le_bytes());
         summary.extend_from_slice(&run.checksum.to_le_bytes());
-        sealed.insert(*ledger, run);
+        sealed.push((ledger, run));
     }
-    for state in &states {
-        summary.extend_from_slice(&state.encode());
-    }
+    summary.extend_from_slice(&state_bytes);
     assert_eq!(summary.len(), summary_len, "tables are found by their offset behind the summary");
     let footer =
         Footer { end, summary_len: summary_len as u64, summary_checksum: stamp.checksum(&summary), last_sequence };
     summary.extend_from_slice(&tables);
-    (summary, footer, Summary { runs: sealed, states })
+    (summary, footer, Summary { runs: SealedRuns::new(sealed), states })
 }
 
 /// `None`: these are not the bytes that the footer speaks of.
@@ -312,7 +309,7 @@ pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer, stamp: &Stamp) -> Op
     }
     let counts: [usize; 2] = std::array::from_fn(|i| read_u32(bytes, i * 4) as usize);
     let mut rest = bytes.get(SUMMARY_HEAD_LEN..)?;
-    let mut summary = Summary::default();
+    let mut runs = Vec::with_capacity(counts[0].min(rest.len() / RUN_LEN));
     for _ in 0..counts[0] {
         let (run, behind) = rest.split_at_checked(RUN_LEN)?;
         rest = behind;
@@ -327,8 +324,9 @@ pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer, stamp: &Stamp) -> Op
             count: read_u32(run, 48),
             checksum: read_u32(run, 52),
         };
-        summary.runs.insert(LedgerId(word(0) as i64), found);
+        runs.push((LedgerId(word(0) as i64), found));
     }
+    let mut summary = Summary { runs: SealedRuns::new(runs), states: Vec::new() };
     for _ in 0..counts[1] {
         let (state, len) = StateRecord::decode(rest)?;
         rest = &rest[len..];
@@ -362,7 +360,7 @@ mod tests {
         let (bytes, footer, summary) = encode(&stamp, 4096, 8, &runs, Vec::new());
         let decoded = decode_summary(&bytes[..footer.summary_len as usize], &footer, &stamp);
         assert_eq!(decoded.as_ref(), Some(&summary), "{order:?}");
-        let sealed = summary.runs[&LedgerId(3)];
+        let sealed = summary.runs.get(LedgerId(3)).unwrap();
         let at = (sealed.table_at - footer.end) as usize;
         let decoded = Table::decode(&bytes[at..at + sealed.table_len()], &sealed, &stamp).expect("just encoded");
         for table in [&runs[&LedgerId(3)].table, &decoded] {
@@ -389,7 +387,7 @@ mod tests {
             }
             let runs = FxHashMap::from_iter([(LedgerId(3), open.clone())]);
             let (mut file, _, summary) = encode(&stamp, 0, 8, &runs, Vec::new());
-            let run = summary.runs[&LedgerId(3)];
+            let run = summary.runs.get(LedgerId(3)).unwrap();
             let find =
                 |file: &[u8]| Pages::find(&run, &stamp, |buf, at| io::Read::read(&mut &file[at as usize..], buf));
             let decode =

@@ -171,7 +171,6 @@ impl SegmentFile {
             is_deleted: state.deleted,
             has_explicit_lac: state.explicit_lac.is_some(),
         }));
-        content.states.sort_unstable_by_key(|state| state.ledger);
         Ok(content)
     }
 

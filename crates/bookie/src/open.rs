@@ -416,7 +416,7 @@ pub(crate) fn apply(core: &BookieCore, mut segment: Segment, summary: Option<Sum
     };
     let runs: Vec<(LedgerId, FoundRun)> = match &index {
         Index::Open(runs) => runs.iter().map(|(ledger, run)| (*ledger, FoundRun::from(run))).collect(),
-        Index::Sealed(runs) => runs.iter().map(|(ledger, run)| (*ledger, FoundRun::from(run))).collect(),
+        Index::Sealed(runs) => runs.iter().map(|(ledger, run)| (ledger, FoundRun::from(&run))).collect(),
     };
     segment.set_index(index);
     segment.states = states.iter().map(|state| state.ledger).collect();

@@ -135,12 +135,8 @@ impl BookieReader {
             return Ok(bytes);
         }
         let window = self.shared.ahead.follow(ledger, entry);
-        let mut places = self.places_from(ledger, entry, first, EntryId(i64::MAX), window);
-        if let Place::OnDisk(stamp, _) = &places[0] {
-            // What lies elsewhere is worth no waiting.
-            let together = side_by_side(stamp, &places).len();
-            places.truncate(together);
-        }
+        // What lies elsewhere is worth no waiting, and no looking for.
+        let places = self.places_from(ledger, entry, first, EntryId(i64::MAX), window, goes_with);
         let entries = self.fetch(ledger, entry, &places)?;
         Counters::add(&counters.reads, 1);
         let ahead = entries.iter().zip(&places).zip(entry.0..).skip(1);
@@ -166,7 +162,8 @@ impl BookieReader {
         }
     }
 
-    /// Where the entries behind `first` are, up to `last` and as long as all of them together are no more than `max_bytes`.
+    /// Where the entries behind `first` are, up to `last`, as long as all of them together are no more than `max_bytes` and each is wanted
+    /// behind those before.
     fn places_from(
         &self,
         ledger: LedgerId,
@@ -174,6 +171,7 @@ impl BookieReader {
         place: Place,
         last: EntryId,
         max_bytes: usize,
+        is_wanted: impl Fn(&[Place], &Place) -> bool,
     ) -> Vec<Place> {
         let mut bytes = place.len();
         // Whoever goes through a ledger finds most entries where the one before was, and needs no lock to look there. Should one have moved
@@ -192,7 +190,7 @@ impl BookieReader {
                 }
             };
             bytes = bytes.saturating_add(place.len());
-            if bytes > max_bytes {
+            if bytes > max_bytes || !is_wanted(&places, &place) {
                 break;
             }
             places.push(place);
@@ -228,7 +226,7 @@ impl BookieReader {
     ) -> Result<Vec<Bytes>, BookieError> {
         self.retry(ledger, || {
             let place = self.locate(ledger, first)?;
-            let places = self.places_from(ledger, first, place, last, max_bytes);
+            let places = self.places_from(ledger, first, place, last, max_bytes, |_, _| true);
             let entries = self.fetch(ledger, first, &places)?;
             Counters::add(&self.shared.counters.reads, entries.len() as u64);
             Ok(entries)
@@ -394,7 +392,7 @@ impl BookieReader {
                     continue;
                 }
                 Place::OnDisk(stamp, location) => {
-                    let together = side_by_side(stamp, rest);
+                    let together = side_by_side(rest);
                     self.read_from_disk(ledger, next, stamp, *location, &together)
                 }
             };
@@ -691,21 +689,24 @@ impl Location {
     }
 }
 
-/// How many of the places, from the first on, one read may cover.
-fn side_by_side(stamp: &Stamp, places: &[Place]) -> Vec<Location> {
-    let mut locations: Vec<Location> = Vec::new();
-    for place in places {
-        let Place::OnDisk(other, location) = place else { break };
-        if let (Some(first), Some(last)) = (locations.first(), locations.last()) {
-            let gap = u64::from(location.offset).checked_sub(last.end());
-            let is_near = gap.is_some_and(|gap| gap <= MAX_GAP_BYTES);
-            if other != stamp || !is_near || location.end() - u64::from(first.offset) > MAX_READ_BYTES {
-                break;
-            }
-        }
-        locations.push(*location);
-    }
-    locations
+/// Those of the places, from the first on, that one read may cover.
+fn side_by_side(places: &[Place]) -> Vec<Location> {
+    let location = |(at, place): (usize, &Place)| match place {
+        Place::OnDisk(_, location) if at == 0 || goes_with(&places[..at], place) => Some(*location),
+        Place::OnDisk(..) | Place::InMemory(_) => None,
+    };
+    places.iter().enumerate().map_while(location).collect()
+}
+
+/// Whether the read that covers these places may cover the next one, too.
+fn goes_with(places: &[Place], next: &Place) -> bool {
+    let (Some(Place::OnDisk(stamp, first)), Some(Place::OnDisk(_, last)), Place::OnDisk(other, next)) =
+        (places.first(), places.last(), next)
+    else {
+        return false;
+    };
+    let is_near = u64::from(next.offset).checked_sub(last.end()).is_some_and(|gap| gap <= MAX_GAP_BYTES);
+    other == stamp && is_near && next.end() - u64::from(first.offset) <= MAX_READ_BYTES
 }
 
 /// Is this the record of that entry, as it was written?

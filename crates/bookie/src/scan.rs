@@ -1,5 +1,6 @@
 //! Reads the commits of one segment from its bytes: at start for the log's tail, and for any segment whose index is missing.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::index::{Location, OpenRun};
 pub(crate) struct Scanned {
     pub(crate) runs: FxHashMap<LedgerId, OpenRun>,
     /// The last state of each ledger that has one here.
-    pub(crate) states: FxHashMap<LedgerId, StateRecord>,
+    pub(crate) states: BTreeMap<LedgerId, StateRecord>,
     pub(crate) freed: Vec<SegmentId>,
     /// Sorted segments that were announced, in the order of the log among themselves.
     pub(crate) sorted: Vec<SegmentId>,
@@ -100,7 +101,7 @@ pub(crate) fn scan(
     let limit = file_bytes - BLOCK as u64;
     let mut scanned = Scanned {
         runs: FxHashMap::default(),
-        states: FxHashMap::default(),
+        states: BTreeMap::new(),
         freed: Vec::new(),
         sorted: Vec::new(),
         end: BLOCK as u64,

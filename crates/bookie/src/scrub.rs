@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode};
-use rustc_hash::FxHashMap;
 
 use crate::BookieReader;
 use crate::damage::DamagedRange;
@@ -19,6 +18,7 @@ use crate::index::{SealedRun, Table};
 use crate::open::{read_header, read_index, read_sorted_header};
 use crate::reader::is_record_of;
 use crate::scan::scan;
+use crate::sealed_runs::SealedRuns;
 use crate::state::{Index, Tier};
 
 /// How a storage looks for damage.
@@ -78,7 +78,7 @@ struct Sealed {
     file_bytes: u64,
     /// Where its commits end.
     end: u64,
-    runs: FxHashMap<LedgerId, SealedRun>,
+    runs: SealedRuns,
 }
 
 impl BookieReader {
@@ -154,8 +154,8 @@ impl BookieReader {
         }
         let mut hit: Vec<Vec<(LedgerId, EntryId)>> = vec![Vec::new(); ranges.len()];
         let mut bad_tables = 0;
-        for (ledger, run) in &sealed.runs {
-            let Some(table) = read_table(&file, run, &sealed.stamp)? else {
+        for (ledger, run) in sealed.runs.iter() {
+            let Some(table) = read_table(&file, &run, &sealed.stamp)? else {
                 bad_tables += 1;
                 found.push(finding((run.table_at, run.table_len() as u64), DamagedPart::Index, Vec::new()));
                 continue;
@@ -169,8 +169,8 @@ impl BookieReader {
                 let Some(at) = at else { continue };
                 // What is damaged may be what leads to it, which a read does not need.
                 let record = read_aligned(&file, from, location.end())?;
-                if !is_record_of(&record, &sealed.stamp, location, *ledger, entry) {
-                    hit[at].push((*ledger, entry));
+                if !is_record_of(&record, &sealed.stamp, location, ledger, entry) {
+                    hit[at].push((ledger, entry));
                 }
             }
         }
@@ -203,7 +203,7 @@ impl BookieReader {
             && !newer.filter_map(|id| state.segments.get(id)).any(|newer| match &newer.index {
                 Index::Open(runs) => runs.get(&ledger).is_some_and(|run| run.table.get(entry).is_some()),
                 Index::Sealed(runs) => {
-                    runs.get(&ledger).is_some_and(|run| run.is_dense() && (run.first..=run.last).contains(&entry))
+                    runs.get(ledger).is_some_and(|run| run.is_dense() && (run.first..=run.last).contains(&entry))
                 }
             })
     }

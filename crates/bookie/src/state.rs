@@ -7,10 +7,13 @@ use bookkeeper_proto::{BookieError, EntryId, LedgerId, MasterKey};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
+use crate::EntryRun;
 use crate::damage::{Content, DamagedRange, Suspects};
 use crate::format::{Alive, RECORD_HEAD_LEN, SegmentId, Stamp, StateRecord};
 use crate::index::{Location, OpenRun, SealedRun, Table};
+use crate::overlap::Overlap;
 use crate::recent::Recent;
+use crate::sealed_runs::SealedRuns;
 use crate::sorted::{SortedHeader, sorted_name};
 
 /// No ledger of anybody: the log keeps a number in its explicit LAC. Nobody is told of it, and nobody misses a record of it.
@@ -32,6 +35,8 @@ pub(crate) struct Ledger {
     pub(crate) last_at: (SegmentId, u32),
     /// Segments with entries of it, by age, oldest first; empty once deleted.
     pub(crate) segments: Vec<SegmentId>,
+    /// Of these.
+    pub(crate) overlap: Overlap,
     /// How many segments that may come back after a crash hold any record of it.
     pub(crate) holders: u32,
     /// The segment with the durable record of the state above; `None` while there is no such record.
@@ -49,6 +54,7 @@ impl Ledger {
             last: EntryId::NONE,
             last_at: (SegmentId(0), 0),
             segments: Vec::new(),
+            overlap: Overlap::default(),
             holders: 0,
             saved_in: None,
         }
@@ -80,7 +86,7 @@ pub(crate) enum Index {
     /// In memory.
     Open(FxHashMap<LedgerId, OpenRun>),
     /// In the file; here only where.
-    Sealed(FxHashMap<LedgerId, SealedRun>),
+    Sealed(SealedRuns),
 }
 
 /// Where a segment lies.
@@ -187,34 +193,39 @@ impl Segment {
     }
 
     fn has_run(&self, ledger: LedgerId) -> bool {
+        self.bounds(ledger).is_some()
+    }
+
+    /// The first and the last entry of the ledger in it; there may be gaps between them.
+    fn bounds(&self, ledger: LedgerId) -> Option<EntryRun> {
         match &self.index {
-            Index::Open(runs) => runs.contains_key(&ledger),
-            Index::Sealed(runs) => runs.contains_key(&ledger),
+            Index::Open(runs) => runs.get(&ledger).map(|run| EntryRun { first: run.first, last: run.last }),
+            Index::Sealed(runs) => runs.get(ledger).map(|run| EntryRun { first: run.first, last: run.last }),
         }
     }
 
     pub(crate) fn run_bytes(&self, ledger: LedgerId) -> u64 {
         match &self.index {
             Index::Open(runs) => runs.get(&ledger).map_or(0, |run| run.bytes),
-            Index::Sealed(runs) => runs.get(&ledger).map_or(0, |run| run.bytes),
+            Index::Sealed(runs) => runs.get(ledger).map_or(0, |run| run.bytes),
         }
     }
 
     /// Those with entries in it.
-    pub(crate) fn ledgers(&self) -> Box<dyn Iterator<Item = &LedgerId> + '_> {
+    pub(crate) fn ledgers(&self) -> Box<dyn Iterator<Item = LedgerId> + '_> {
         match &self.index {
-            Index::Open(runs) => Box::new(runs.keys()),
-            Index::Sealed(runs) => Box::new(runs.keys()),
+            Index::Open(runs) => Box::new(runs.keys().copied()),
+            Index::Sealed(runs) => Box::new(runs.iter().map(|(ledger, _)| ledger)),
         }
     }
 
-    /// The index is complete.
-    pub(crate) fn set_index(&mut self, index: Index) {
+    /// The index is complete. Returns the one before.
+    pub(crate) fn set_index(&mut self, index: Index) -> Index {
         self.totals = match &index {
             Index::Open(runs) => Totals::of(runs.values().map(|run| (run.table.len() as u64, run.bytes))),
-            Index::Sealed(runs) => Totals::of(runs.values().map(|run| (u64::from(run.count), run.bytes))),
+            Index::Sealed(runs) => Totals::of(runs.iter().map(|(_, run)| (u64::from(run.count), run.bytes))),
         };
-        self.index = index;
+        std::mem::replace(&mut self.index, index)
     }
 
     pub(crate) fn mentions(&self, ledger: LedgerId) -> bool {
@@ -224,7 +235,7 @@ impl Segment {
     /// All ledgers with a record in it.
     pub(crate) fn mentioned(&self) -> Vec<LedgerId> {
         let without_entries = self.states.iter().filter(|ledger| !self.has_run(**ledger));
-        self.ledgers().chain(without_entries).copied().collect()
+        self.ledgers().chain(without_entries.copied()).collect()
     }
 }
 
@@ -311,6 +322,7 @@ impl LogState {
         // An add and the deletion of its ledger may share a commit: then it is dead on arrival.
         if !ledger.deleted {
             found.live_bytes += record_bytes;
+            ledger.overlap.note(entry, ledger.last);
             if entry >= ledger.last {
                 ledger.last = entry;
                 ledger.last_at = (segment, location.offset);
@@ -329,6 +341,7 @@ impl LogState {
         if ledger.deleted {
             return;
         }
+        ledger.overlap.note(run.first, ledger.last);
         if run.last >= ledger.last {
             ledger.last = run.last;
             ledger.last_at = match found.tier {
@@ -350,11 +363,16 @@ impl LogState {
                 source.live_bytes = source.live_bytes.saturating_sub(source.run_bytes(id));
             }
         }
-        let Some(new) = self.segments.get_mut(&sorted).filter(|new| new.has_run(id)) else { return };
+        let Some(new) = self.segments.get_mut(&sorted) else { return };
+        let Some(EntryRun { first, .. }) = new.bounds(id) else { return };
         new.live_bytes += new.run_bytes(id);
         let age = new.by_age();
         let is_older = |other: &SegmentId| self.segments.get(other).is_some_and(|other| other.by_age() < age);
         let at = ledger.segments.partition_point(is_older);
+        if let Some(before) = ledger.segments[..at].iter().rev().find_map(|other| self.segments.get(other)?.bounds(id))
+        {
+            ledger.overlap.note_merged(first, before);
+        }
         ledger.segments.insert(at, sorted);
     }
 
@@ -403,8 +421,14 @@ impl LogState {
         let Some(ledger) = self.ledgers.get(&id).filter(|ledger| !ledger.deleted) else {
             return Err(self.absence(id, entry));
         };
+        let bounds = |segment: &SegmentId| self.segments.get(segment)?.bounds(id);
+        let suspects = ledger.overlap.narrow(&ledger.segments, entry, bounds);
+        let holders = |all: &[SegmentId]| {
+            all.iter().filter_map(bounds).filter(|run| (run.first..=run.last).contains(&entry)).count()
+        };
+        debug_assert_eq!(holders(suspects), holders(&ledger.segments), "entry {entry} of ledger {id}");
         let mut found = Vec::new();
-        for segment in ledger.segments.iter().rev().filter_map(|segment| self.segments.get(segment)) {
+        for segment in suspects.iter().rev().filter_map(|segment| self.segments.get(segment)) {
             match &segment.index {
                 Index::Open(runs) => {
                     let Some(location) = runs.get(&id).and_then(|run| run.table.get(entry)) else { continue };
@@ -415,10 +439,10 @@ impl LogState {
                     break;
                 }
                 Index::Sealed(runs) => {
-                    let Some(run) = runs.get(&id).filter(|run| (run.first..=run.last).contains(&entry)) else {
+                    let Some(run) = runs.get(id).filter(|run| (run.first..=run.last).contains(&entry)) else {
                         continue;
                     };
-                    found.push(Candidate::Ask(segment.stamp, *run));
+                    found.push(Candidate::Ask(segment.stamp, run));
                 }
             }
         }
@@ -513,6 +537,7 @@ impl LogState {
 
 /// One ledger's entries in a segment that was found at start.
 pub(crate) struct FoundRun {
+    pub(crate) first: EntryId,
     pub(crate) last: EntryId,
     /// Where the record of `last` is, or any offset before it.
     pub(crate) last_at: u32,
@@ -523,13 +548,13 @@ pub(crate) struct FoundRun {
 impl From<&OpenRun> for FoundRun {
     fn from(run: &OpenRun) -> FoundRun {
         let last_at = run.table.get(run.last).map_or(0, |location| location.offset);
-        FoundRun { last: run.last, last_at, lac: run.lac, bytes: run.bytes }
+        FoundRun { first: run.first, last: run.last, last_at, lac: run.lac, bytes: run.bytes }
     }
 }
 
 impl From<&SealedRun> for FoundRun {
     fn from(run: &SealedRun) -> FoundRun {
-        FoundRun { last: run.last, last_at: 0, lac: run.lac, bytes: run.bytes }
+        FoundRun { first: run.first, last: run.last, last_at: 0, lac: run.lac, bytes: run.bytes }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Ledgers with more entries in a segment than the cache of indexes holds.
+//! Ledgers with more of an index than its cache holds: many entries in a segment, or many segments.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -66,4 +66,18 @@ fn a_damaged_page_hides_nothing_whether_it_was_known_before_or_not() {
     all_over().for_each(|entry| check(&known, entry));
     let fresh = open(&disk.after_kill(0));
     all_over().for_each(|entry| check(&fresh, entry));
+}
+
+#[test]
+fn a_ledger_that_is_strewn_over_many_segments_is_read_once() {
+    let disk = SimDisk::new(0);
+    let config = BookieConfig { segment_bytes: 64 << 10, index_cache_bytes: 1 << 10, ..config() };
+    let mut core = BookieCore::open(config, Arc::new(disk.clone())).unwrap().0;
+    // Too far apart for one read.
+    let ops = (0..200).flat_map(|entry| [add_op(1, entry, 1), add_op(2, entry, 10 << 10)]);
+    assert!(add_all(&mut core, ops.collect()).iter().all(Result::is_ok));
+    assert!(core.reader().stats().segments > 30);
+    let before = disk.read_bytes();
+    (0..200).for_each(|entry| assert_eq!(read(&core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1, 0)));
+    assert!(disk.read_bytes() - before < 200 * 100, "{} bytes", disk.read_bytes() - before);
 }

@@ -14,6 +14,8 @@ pub(super) struct Candidate {
     pub(super) tier: Tier,
     /// What freeing it brings.
     pub(super) used_bytes: u64,
+    /// One that was sealed early is mostly a hole, and takes no room.
+    pub(super) was_filled: bool,
     pub(super) live_bytes: u64,
     /// Live ones, estimated.
     pub(super) entries: u64,
@@ -65,7 +67,9 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Want<'_>, limits: Limits) ->
     all.retain(|candidate| candidate.live_bytes > 0);
     let is_wanted = |candidate: &Candidate| match want {
         Want::Below(threshold) => candidate.usage() < threshold,
-        Want::Crumbs(threshold) => candidate.tier == Tier::Log && candidate.gain(threshold) >= WORTH_SWEEPING_BYTES,
+        Want::Crumbs(threshold) => {
+            candidate.tier == Tier::Log && candidate.was_filled && candidate.gain(threshold) >= WORTH_SWEEPING_BYTES
+        }
         Want::Log => candidate.tier == Tier::Log,
         Want::These(ids) => ids.contains(&candidate.id),
     };
@@ -131,7 +135,14 @@ mod tests {
             let (id, live) = text.split_once(':').unwrap();
             let live_bytes = live.parse::<u64>().unwrap() * MB;
             let used_bytes = if tier == Tier::Log { 64 * MB } else { live_bytes * 10 / 9 };
-            Candidate { id: SegmentId(id.parse().unwrap()), tier, used_bytes, live_bytes, entries: live_bytes >> 10 }
+            Candidate {
+                id: SegmentId(id.parse().unwrap()),
+                tier,
+                used_bytes,
+                was_filled: true,
+                live_bytes,
+                entries: live_bytes >> 10,
+            }
         };
         let chosen = choose(segments.split(' ').map(candidate).collect(), want, limits);
         assert_eq!(chosen.iter().map(|id| id.0).collect::<Vec<u64>>(), expected, "{segments} {want:?} {limits:?}");

@@ -21,6 +21,7 @@ use crate::format::{Kind, RECORD_HEAD_LEN, RecordHead, SegmentId, Stamp, round_u
 use crate::index::{self, Location, OpenRun, SealedRun, Table};
 use crate::open::read_index;
 use crate::reader::{BookieReader, Shared, is_record_of};
+use crate::sealed_runs::SealedRuns;
 use crate::sorted::{SortedHeader, sorted_name, unfinished_name};
 use crate::state::{Index, Role, Segment, Tier};
 
@@ -129,7 +130,7 @@ struct Output {
     entries: u64,
     /// Offset, length and checksum of everything that was written.
     pieces: Vec<(u64, usize, u32)>,
-    finished: Option<(SortedHeader, FxHashMap<LedgerId, SealedRun>)>,
+    finished: Option<(SortedHeader, SealedRuns)>,
 }
 
 /// One ledger's entries in one segment.
@@ -150,7 +151,7 @@ impl Merge {
                 let Some(segment) = state.segments.get_mut(id) else { continue };
                 segment.role = Role::Source;
                 log = segment.stamp.log;
-                ledgers.extend(segment.ledgers().copied());
+                ledgers.extend(segment.ledgers());
                 let name = segment.file_name();
                 let (stamp, age, oldest) = (segment.stamp, segment.by_age(), segment.oldest);
                 sources.push(Source { stamp, age, oldest, file: None, name });
@@ -237,8 +238,8 @@ impl Merge {
     pub(super) fn mention_for_ever(&self) {
         let Some((_, runs)) = &self.output.finished else { return };
         let mut state = self.shared.state.write();
-        for id in runs.keys() {
-            if let Some(ledger) = state.ledgers.get_mut(id) {
+        for (id, _) in runs.iter() {
+            if let Some(ledger) = state.ledgers.get_mut(&id) {
                 ledger.holders += 1;
             }
         }
@@ -314,7 +315,7 @@ impl Merge {
             for segment in found.segments.iter().filter_map(|id| state.segments.get(id)) {
                 let source = self.sources.iter().position(|source| source.stamp == segment.stamp);
                 let run = match &segment.index {
-                    Index::Sealed(runs) => runs.get(&ledger).map(|run| Run::Sealed(*run)),
+                    Index::Sealed(runs) => runs.get(ledger).map(Run::Sealed),
                     // Those that take commits are newer than every source.
                     Index::Open(runs) => runs.get(&ledger).map(|run| Run::Open(run.table.clone())),
                 };

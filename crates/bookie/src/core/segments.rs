@@ -178,9 +178,10 @@ impl BookieCore {
         match written {
             Ok(written) => {
                 Counters::add(&shared.counters.written_bytes, written as u64);
-                if let Some(segment) = shared.state.write().segments.get_mut(&id) {
-                    segment.set_index(Index::Sealed(summary.runs));
-                }
+                let sealed = Index::Sealed(summary.runs);
+                let open = shared.state.write().segments.get_mut(&id).map(|segment| segment.set_index(sealed));
+                // Readers do not wait for that: it has a table for each ledger.
+                drop(open);
             }
             // It stays in memory, and the next start scans the segment.
             Err(error) => tracing::warn!(segment = %id, %error, "cannot write a segment's index"),

@@ -1,0 +1,131 @@
+//! Which of a ledger's segments may hold an entry, found without asking each of them.
+
+use bookkeeper_proto::EntryId;
+
+use crate::EntryRun;
+
+/// How far the entries of a ledger go back from a segment to a younger one. Mostly not at all; by a few after a recovery, which writes
+/// the last ones again; by any number where they are copied in any order.
+///
+/// Invariant: the last entry in a segment is below the first in each younger one plus this.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Overlap(u64);
+
+impl Overlap {
+    /// `entry` lies in the youngest segment; `highest`: of all before.
+    pub(crate) fn note(&mut self, entry: EntryId, highest: EntryId) {
+        self.reach(i128::from(highest.0), entry);
+    }
+
+    /// A merge has put entries from `first` on right behind the segment that holds `before`. All came from there, or from older ones.
+    pub(crate) fn note_merged(&mut self, first: EntryId, before: EntryRun) {
+        let highest = i128::from(before.last.0).max(i128::from(before.first.0) + i128::from(self.0) - 1);
+        self.reach(highest, first);
+    }
+
+    fn reach(&mut self, highest: i128, entry: EntryId) {
+        let back = (highest - i128::from(entry.0) + 1).max(0);
+        self.0 = self.0.max(u64::try_from(back).unwrap_or(u64::MAX));
+    }
+
+    /// Of `segments`, oldest first, a stretch outside of which none holds the entry. `bounds`: the first and last entry in one, if known.
+    pub(crate) fn narrow<S>(self, segments: &[S], entry: EntryId, bounds: impl Fn(&S) -> Option<EntryRun>) -> &[S] {
+        let [_, .., youngest] = segments else { return segments };
+        let (entry, overlap) = (i128::from(entry.0), i128::from(self.0));
+        // Most who read are at the end.
+        if bounds(youngest).is_some_and(|run| entry >= i128::from(run.first.0) + overlap) {
+            return &segments[segments.len() - 1..];
+        }
+        let all_from_are_above = |one: &S| bounds(one).is_some_and(|run| i128::from(run.first.0) - overlap > entry);
+        let all_up_to_are_below = |one: &S| bounds(one).is_some_and(|run| i128::from(run.last.0) + overlap < entry);
+        let segments = &segments[..bisect(segments, all_from_are_above)];
+        &segments[bisect(segments, |one| !all_up_to_are_below(one))..]
+    }
+}
+
+/// An index at which `is_so` holds and right before which it does not, as far as there are elements. Unlike `partition_point` this promises
+/// so for elements in any order.
+fn bisect<S>(all: &[S], is_so: impl Fn(&S) -> bool) -> usize {
+    let (mut low, mut high) = (0, all.len());
+    while low < high {
+        let middle = low.midpoint(high);
+        if is_so(&all[middle]) { high = middle } else { low = middle + 1 }
+    }
+    low
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    fn run(first: i64, last: i64) -> EntryRun {
+        EntryRun { first: EntryId(first), last: EntryId(last) }
+    }
+
+    fn overlap_of(runs: &[EntryRun]) -> Overlap {
+        let (mut overlap, mut highest) = (Overlap::default(), EntryId::NONE);
+        for run in runs {
+            overlap.note(run.first, highest);
+            highest = highest.max(run.last);
+        }
+        overlap
+    }
+
+    #[test]
+    fn no_segment_that_may_hold_the_entry_is_left_out() {
+        for seed in 0..2000 {
+            let mut dice = StdRng::seed_from_u64(seed);
+            let (back, mut next) = (dice.random_range(0..8), 0);
+            let mut any_run = || {
+                let first = (next + dice.random_range(-back..3)).max(0);
+                next = first + dice.random_range(1..6);
+                run(first, next - 1)
+            };
+            let mut runs: Vec<EntryRun> = (0..seed % 20).map(|_| any_run()).collect();
+            let mut overlap = overlap_of(&runs);
+            // The older one of two goes into the younger.
+            while runs.len() > 1 && dice.random_bool(0.6) {
+                let older = dice.random_range(0..runs.len() - 1);
+                let source = runs.remove(older);
+                let at = dice.random_range(older..runs.len());
+                runs[at] = EntryRun { first: runs[at].first.min(source.first), last: runs[at].last.max(source.last) };
+                if at > 0 {
+                    overlap.note_merged(runs[at].first, runs[at - 1]);
+                }
+            }
+            for entry in (-1..next + 10).map(EntryId) {
+                let holders =
+                    |runs: &[EntryRun]| runs.iter().filter(|run| (run.first..=run.last).contains(&entry)).count();
+                let stretch = overlap.narrow(&runs, entry, |run| (run.first.0 % 11 > 0).then_some(*run));
+                assert_eq!(holders(stretch), holders(&runs), "seed {seed}, entry {entry} in {runs:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn few_of_many_segments_are_asked() {
+        // A recovery has written three entries again.
+        let runs: Vec<EntryRun> =
+            (0..10_000).map(|at| run(10 * at - if at == 77 { 3 } else { 0 }, 10 * at + 9)).collect();
+        for (entry, expected) in [(0, 0..1), (768, 76..78), (50_005, 5000..5001), (100_000, 9999..10_000)] {
+            let asked = Cell::new(0);
+            let bounds = |run: &EntryRun| {
+                asked.set(asked.get() + 1);
+                Some(*run)
+            };
+            assert_eq!(overlap_of(&runs).narrow(&runs, EntryId(entry), bounds), &runs[expected]);
+            assert!(asked.get() < 30, "{} for entry {entry}", asked.get());
+        }
+    }
+
+    #[test]
+    fn the_highest_entry_overflows_nothing() {
+        let runs = [run(i64::MAX, i64::MAX), run(0, 0), run(1, 1)];
+        assert_eq!(overlap_of(&runs).narrow(&runs, EntryId(i64::MAX), |run| Some(*run)), runs);
+    }
+}
