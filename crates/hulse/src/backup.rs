@@ -91,7 +91,7 @@ pub(crate) fn run(args: &Args) -> Result<(), AnyError> {
     let Args { data_dir: root, target } = args;
     // The server may have another working folder.
     let target = std::path::absolute(target)?;
-    if !root.join("metadata").is_dir() {
+    if !root.join(crate::halves::STORE_FOLDER).is_dir() {
         return Err(BackupError::NoData { root: root.clone() }.into());
     }
     data_folder::check_format(root)?;

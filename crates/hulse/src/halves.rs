@@ -30,6 +30,9 @@ use crate::process::now_ms;
 /// Where the metadata store keeps what it knows about the log: number, newest segment and last commit, in decimal.
 const NODE: &str = "/hulse/log";
 
+/// Of the metadata store, in the data folder.
+pub(crate) const STORE_FOLDER: &str = "metadata";
+
 /// Some ten thousand topics.
 const LARGE_STORE_BYTES: u64 = 8 << 20;
 
@@ -114,7 +117,8 @@ pub(crate) async fn open(
         let mut is_open = has_store.lock();
         // Without a thread it is opened afterwards.
         let beside = takes_long(&*disk).then(|| std::thread::Builder::new().spawn_scoped(threads, open_log).ok());
-        let metadata = EmbeddedStore::open(Arc::clone(&disk), Path::new("metadata"), Arc::new(now_ms), Mode::Threaded);
+        let metadata =
+            EmbeddedStore::open(Arc::clone(&disk), Path::new(STORE_FOLDER), Arc::new(now_ms), Mode::Threaded);
         *is_open = metadata.is_ok();
         drop(is_open);
         (metadata, beside.flatten().map(|log| log.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
@@ -131,9 +135,14 @@ pub(crate) async fn open(
 
 /// Whether there are both, and so much of them that they are better opened side by side.
 fn takes_long(disk: &dyn Disk) -> bool {
-    let store = disk.open(Path::new("metadata/metadata.db"), OpenMode::Read).and_then(|file| file.len());
+    let store = disk.open(&store_file(), OpenMode::Read).and_then(|file| file.len());
     store.is_ok_and(|bytes| bytes >= LARGE_STORE_BYTES)
         && disk.list(Path::new("log")).is_ok_and(|names| has_segment(&names))
+}
+
+/// In the data folder.
+pub(crate) fn store_file() -> PathBuf {
+    Path::new(STORE_FOLDER).join(metadata::STORE_FILE)
 }
 
 fn has_segment(names: &[String]) -> bool {
@@ -168,7 +177,7 @@ fn witness(bookie: Arc<Bookie>) -> Witness {
 
 /// Before anything is opened, so that a refusal leaves the folder as it was.
 pub(crate) fn check_files(root: &Path) -> Result<(), OpenError> {
-    let file = root.join("metadata").join("metadata.db");
+    let file = root.join(store_file());
     // Both are looked into when they are opened; a folder that cannot be listed is reported there.
     let has_log = std::fs::read_dir(root.join("log"))
         .is_ok_and(|names| names.flatten().any(|name| name.path().extension().is_some_and(|kind| kind == "seg")));

@@ -92,7 +92,8 @@ async fn serve(args: &Args, serving: &Serving, keys: &Standalone, offer: &Offer)
     let ports = Ports::take(keys.bind_address.0, serving, offer)?;
     let budget = Budget::share_out(args.limit.memory_limit);
     let storage = Storage::open(args, serving, keys, &budget).await?;
-    let metadata_url = format!("embedded://{}", std::path::absolute(args.data_dir.join("metadata"))?.display());
+    let metadata_url =
+        format!("embedded://{}", std::path::absolute(args.data_dir.join(halves::STORE_FOLDER))?.display());
     let place = Place {
         cluster: keys.cluster_name.clone(),
         host: advertised_host(&keys.advertised_address, ports.address),

@@ -39,7 +39,9 @@ mod zookeeper;
 
 pub use address::{Address, AddressError, DEFAULT_LEDGERS_ROOT, LedgerManager, ServiceUri};
 pub use connect::{ConnectError, ConnectOptions, connect};
-pub use embedded::{CopyError, EmbeddedStore, Mode, OpenError, StoreCopy, StoreStats, Witness, sync_points};
+pub use embedded::{
+    CopyError, EmbeddedStore, Mode, OpenError, STORE_FILE, StoreCopy, StoreStats, Witness, sync_points,
+};
 pub use memory::MemoryStore;
 pub use path::{MAX_PATH_BYTES, parent_of};
 pub use secured::{BadConfig, refusals};

@@ -11,6 +11,7 @@ use metadata::EmbeddedStore;
 
 use super::target::Target;
 use super::{BackupError, Progress, Report, now};
+use crate::halves::{STORE_FOLDER, store_file};
 use crate::memory::ByteSize;
 
 /// Makes a copied file durable.
@@ -24,7 +25,7 @@ const KEPT_BYTES: u64 = 128 << 20;
 const LOOK_BYTES: u64 = 1 << 20;
 
 /// Where everything durable lies in a data folder.
-const FOLDERS: [&str; 3] = ["metadata", "log", "sorted"];
+const FOLDERS: [&str; 3] = [STORE_FOLDER, "log", "sorted"];
 
 /// The data of a server in this process.
 pub(crate) struct Running {
@@ -40,8 +41,8 @@ impl Running {
         // The log is cut while no metadata are written. So the metadata name nothing that the log has not got to, and the log holds
         // nothing that the metadata have not heard of.
         let (metadata, mut log) = self.metadata.copy(|| self.log.copy())?;
-        let folder = Path::new("metadata");
-        let metadata_bytes = allocated_bytes(&self.root.join(folder).join("metadata.db"))?;
+        let folder = Path::new(STORE_FOLDER);
+        let metadata_bytes = allocated_bytes(&self.root.join(store_file()))?;
         let failed = |source| BackupError::Io { tried: "copy the log of", path: self.root.clone(), source };
         let mut work = Work::begin(&target, metadata_bytes + log.bytes().map_err(failed)?, report)?;
         metadata.write(target.disk(), folder, &mut |bytes| work.advance(bytes))?;

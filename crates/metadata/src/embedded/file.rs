@@ -13,7 +13,7 @@ use super::checksums::Checksums;
 use super::{OpenError, quiet, space, sync_points};
 
 /// Name of the file in its folder.
-pub(super) const FILE: &str = "metadata.db";
+pub const FILE: &str = "metadata.db";
 /// Where a store grows up: it gets its name only once it is whole.
 const NEWBORN: &str = "metadata.db.new";
 

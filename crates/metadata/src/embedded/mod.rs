@@ -36,6 +36,7 @@ use redb::{Database, StorageError};
 use self::commit::{Core, Queue};
 pub use self::copying::{CopyError, StoreCopy};
 use self::file::EndMark;
+pub use self::file::FILE as STORE_FILE;
 use self::space::Snapshot;
 use crate::tree::{Op, Reply};
 use crate::{
