@@ -209,7 +209,7 @@ pub struct BrokerConfig {
     pub encryption_required: bool,
     /// `maxMessageSize`, bytes.
     pub max_message_bytes: usize,
-    /// `maxConcurrentTopicLoadRequest`, per shard.
+    /// `maxConcurrentTopicLoadRequest`
     pub max_concurrent_topic_loads: usize,
     /// `maxConcurrentLookupRequest`
     pub max_concurrent_lookups: usize,

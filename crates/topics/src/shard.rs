@@ -162,6 +162,7 @@ enum Service {
 /// The settings for one of so many shards.
 fn share_of(mut config: BrokerConfig, count: usize) -> BrokerConfig {
     config.compaction.memory_bytes /= count;
+    config.max_concurrent_topic_loads = config.max_concurrent_topic_loads.div_ceil(count);
     config
 }
 

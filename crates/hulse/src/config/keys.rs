@@ -194,6 +194,7 @@ keys! {
     "maxConcurrentNonPersistentMessagePerConnection" max_concurrent_non_persistent_messages: u32 = "1000", "messages", "a connection with more messages to non-persistent topics in flight has further ones dropped";
     "connectionLivenessCheckTimeoutMillis" connection_liveness_check_timeout_ms: u32 = "5000", "ms", "how long a connection may take to say that it is there when another wants the name of its producer; 0: it is not asked";
     "maxConcurrentLookupRequest" max_concurrent_lookup_request: AtLeastOne = "50000", "requests", "more lookups at once are answered TooManyRequests";
+    "maxConcurrentTopicLoadRequest" max_concurrent_topic_load_request: AtLeastOne = "5000", "topics", "so many are opened at once, shared out among the threads; others wait";
     "enableBrokerSideSubscriptionPatternEvaluation" evaluate_topics_patterns: bool = "true", "", "lists of topics are filtered here, and clients hear at once of new topics that match";
     "subscriptionPatternMaxLength" subscription_pattern_max_length: u32 = "50", "characters", "longer patterns are left to the client";
     "allowAutoTopicCreation" allow_auto_topic_creation: bool = "true", "", "topics come into being on first use";

@@ -117,6 +117,7 @@ pub(crate) fn broker_config(keys: &Serving, budget: &Budget) -> BrokerConfig {
         topic_policies: keys.topic_level_policies_enabled,
         max_message_bytes: keys.max_message_size.0 as usize,
         max_concurrent_lookups: keys.max_concurrent_lookup_request.0 as usize,
+        max_concurrent_topic_loads: keys.max_concurrent_topic_load_request.0 as usize,
         shutdown_timeout: Duration::from_millis(u64::from(keys.broker_shutdown_timeout_ms.0)),
         keep_alive_interval: Duration::from_secs(u64::from(keys.keep_alive_interval_seconds.0)),
         max_pending_publishes_per_connection: keys.max_pending_publish_requests.0 as usize,
