@@ -405,13 +405,16 @@ impl Topic {
     }
 
     pub(crate) fn chore_done(&mut self, done: ChoreDone, turn: &mut Turn<'_>) {
-        if !self.is_staying() && !matches!(done, ChoreDone::Delays(_)) {
+        if let ChoreDone::Delays(done) = done {
+            return self.delay_done(*done, turn);
+        }
+        if !self.is_staying() {
             // Whatever was written is named by the cursor as a ledger that goes.
             return;
         }
         let compaction = &mut *self.followers.compaction;
         match (done, &compaction.step) {
-            (ChoreDone::Delays(done), _) => self.delay_done(*done, turn),
+            (ChoreDone::Delays(_), _) => unreachable!("it is no matter of compaction"),
             (ChoreDone::IdDrawn(Ok(ledger)), Step::Drawing) => {
                 compaction.step = Step::Announcing(ledger);
                 compaction.obsolete.push(Obsolete { ledger, held: None, is_going: false });
