@@ -466,8 +466,8 @@ impl Shared {
             match disk.sync_dir(folder, point) {
                 Ok(()) => {
                     Counters::add(&self.counters.syncs, 1);
-                    let mut state = self.state.write();
-                    gone.iter().for_each(|item| state.segment_is_gone(&item.mentioned));
+                    // One at a time: commits and reads wait for the lock.
+                    gone.iter().for_each(|item| self.state.write().segment_is_gone(&item.mentioned));
                 }
                 Err(error) => {
                     tracing::warn!(folder = %folder.display(), %error, "cannot make the removal of dead segments durable");

@@ -196,6 +196,8 @@ pub struct BookieCore {
     /// How many of them; see [`BookieCore::expect`].
     pool_segments: usize,
     pub(crate) may_collect: bool,
+    /// The last round has freed what one may, and left dead segments.
+    has_more_to_free: bool,
     /// What there was to win when compaction was last asked to hurry.
     hurried_for_bytes: u64,
     pub(crate) trail: Trail,
@@ -265,6 +267,7 @@ impl BookieCore {
             free: VecDeque::new(),
             keeps_free: true,
             may_collect: true,
+            has_more_to_free: false,
             hurried_for_bytes: 0,
             trail: Trail::starting_at(1),
             mode: Mode::Writable,
@@ -323,7 +326,11 @@ impl BookieCore {
             return Chore::Later;
         }
         self.write_ahead();
-        if self.wants_write_ahead() { Chore::Soon } else { Chore::None }
+        if self.wants_tick_soon() { Chore::Soon } else { Chore::None }
+    }
+
+    pub(crate) fn wants_tick_soon(&self) -> bool {
+        self.has_more_to_free || self.wants_write_ahead()
     }
 
     /// Writes an empty commit behind the last one: it proves that the last one was durable. Without it, damage there looks like a commit

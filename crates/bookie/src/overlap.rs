@@ -5,7 +5,7 @@ use bookkeeper_proto::EntryId;
 use crate::EntryRun;
 
 /// How far the entries of a ledger go back from a segment to a younger one. Mostly not at all; by a few after a recovery, which writes
-/// the last ones again; by any number where they are copied in any order.
+/// the last ones again; by any number where they are copied in any order, or segments are merged that lie far apart.
 ///
 /// Invariant: the last entry in a segment is below the first in each younger one plus this.
 #[derive(Clone, Copy, Debug, Default)]
@@ -45,7 +45,7 @@ impl Overlap {
 
 /// An index at which `is_so` holds and right before which it does not, as far as there are elements. Unlike `partition_point` this promises
 /// so for elements in any order.
-fn bisect<S>(all: &[S], is_so: impl Fn(&S) -> bool) -> usize {
+pub(crate) fn bisect<S>(all: &[S], is_so: impl Fn(&S) -> bool) -> usize {
     let (mut low, mut high) = (0, all.len());
     while low < high {
         let middle = low.midpoint(high);

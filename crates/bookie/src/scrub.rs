@@ -209,11 +209,13 @@ impl BookieReader {
     }
 
     pub(crate) fn mark_damaged(&self, stamp: &Stamp, damaged: &[DamagedRange]) {
-        if let Some(segment) = self.shared.state.write().segments.get_mut(&stamp.generation)
+        let mut state = self.shared.state.write();
+        if let Some(segment) = state.segments.get_mut(&stamp.generation)
             && segment.damaged.is_empty()
             && matches!(segment.index, Index::Sealed(_))
         {
             segment.damaged = damaged.to_vec();
+            state.damaged.insert(stamp.generation);
         }
     }
 }

@@ -48,6 +48,11 @@ impl SealedRuns {
         (found == ledger).then_some(run)
     }
 
+    /// How many there are, or a few more.
+    pub(crate) fn rows(&self) -> usize {
+        self.groups.len() * GROUP_ROWS
+    }
+
     /// By ledger.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (LedgerId, SealedRun)> {
         (0..self.groups.len()).flat_map(|group| self.group(group))

@@ -1,6 +1,7 @@
 //! What the log holds, in memory: ledgers, segments and who mentions whom. Plain data; no I/O, no locks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bookkeeper_proto::{BookieError, EntryId, LedgerId, MasterKey};
@@ -11,7 +12,7 @@ use crate::EntryRun;
 use crate::damage::{Content, DamagedRange, Suspects};
 use crate::format::{Alive, RECORD_HEAD_LEN, SegmentId, Stamp, StateRecord};
 use crate::index::{Location, OpenRun, SealedRun, Table};
-use crate::overlap::Overlap;
+use crate::overlap::{Overlap, bisect};
 use crate::recent::Recent;
 use crate::sealed_runs::SealedRuns;
 use crate::sorted::{SortedHeader, sorted_name};
@@ -219,6 +220,15 @@ impl Segment {
         }
     }
 
+    /// About how many ledgers it mentions.
+    pub(crate) fn rows(&self) -> usize {
+        let runs = match &self.index {
+            Index::Open(runs) => runs.len(),
+            Index::Sealed(runs) => runs.rows(),
+        };
+        runs + self.states.len()
+    }
+
     /// The index is complete. Returns the one before.
     pub(crate) fn set_index(&mut self, index: Index) -> Index {
         self.totals = match &index {
@@ -257,6 +267,8 @@ pub(crate) struct LogState {
     pub(crate) unmarked: BTreeSet<LedgerId>,
     /// Sorted segments that the log does not know of yet.
     pub(crate) unannounced: BTreeSet<SegmentId>,
+    /// Every segment with damaged stretches is among them.
+    pub(crate) damaged: BTreeSet<SegmentId>,
     pub(crate) recent: Recent,
 }
 
@@ -267,6 +279,7 @@ impl LogState {
             segments: BTreeMap::new(),
             unmarked: BTreeSet::new(),
             unannounced: BTreeSet::new(),
+            damaged: BTreeSet::new(),
             recent: Recent::default(),
         }
     }
@@ -376,6 +389,15 @@ impl LogState {
         ledger.segments.insert(at, sorted);
     }
 
+    /// Those with entries of the ledger whose [ages](Segment::by_age) are among these, oldest first.
+    pub(crate) fn segments_of(&self, ledger: &Ledger, ages: RangeInclusive<(SegmentId, SegmentId)>) -> Vec<&Segment> {
+        let age = |id: &SegmentId| self.segments.get(id).map(Segment::by_age);
+        debug_assert!(ledger.segments.iter().filter_map(age).is_sorted());
+        let ids = &ledger.segments[..bisect(&ledger.segments, |id| age(id).is_some_and(|age| age > *ages.end()))];
+        let ids = &ids[bisect(ids, |id| age(id).is_none_or(|age| age >= *ages.start()))..];
+        ids.iter().filter_map(|id| self.segments.get(id)).filter(|segment| ages.contains(&segment.by_age())).collect()
+    }
+
     /// All segments at this moment.
     pub(crate) fn alive(&self) -> Alive {
         let of = |tier| self.segments.iter().filter(move |(_, segment)| segment.tier == tier).map(|(id, _)| *id);
@@ -390,6 +412,7 @@ impl LogState {
         for ledger in mentioned {
             self.ledgers.entry(ledger).or_insert_with(|| Ledger::new(None)).holders += 1;
         }
+        self.damaged.extend((!segment.damaged.is_empty()).then_some(id));
         self.segments.insert(id, segment);
     }
 
@@ -497,8 +520,9 @@ impl LogState {
 
     /// The damaged stretches that may have held records of the ledger.
     pub(crate) fn damage_suspecting(&self, id: LedgerId) -> impl Iterator<Item = (&Segment, &DamagedRange)> {
-        let ranges =
-            self.segments.values().flat_map(|segment| segment.damaged.iter().map(move |range| (segment, range)));
+        debug_assert!(self.segments.iter().all(|(id, one)| one.damaged.is_empty() || self.damaged.contains(id)));
+        let damaged = self.damaged.iter().filter_map(|id| self.segments.get(id));
+        let ranges = damaged.flat_map(|segment| segment.damaged.iter().map(move |range| (segment, range)));
         ranges.filter(move |(_, range)| range.suspects.include(id))
     }
 
@@ -514,8 +538,10 @@ impl LogState {
     /// The ledger is deleted, known or not: nobody misses its records. Whether anybody did.
     pub(crate) fn strike_from_damage(&mut self, id: LedgerId) -> bool {
         let mut was_missed = false;
-        for range in self.segments.values_mut().flat_map(|segment| &mut segment.damaged) {
-            was_missed |= range.suspects.strike(id);
+        for damaged in &self.damaged {
+            for range in self.segments.get_mut(damaged).into_iter().flat_map(|segment| &mut segment.damaged) {
+                was_missed |= range.suspects.strike(id);
+            }
         }
         was_missed
     }

@@ -7,9 +7,9 @@ mod common;
 use std::path::Path;
 use std::sync::Arc;
 
-use bookie::{BookieConfig, BookieCore};
+use bookie::{BookieConfig, BookieCore, Chore};
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
-use common::{add_all, add_op, config, entry_bytes, read};
+use common::{add, add_all, add_op, config, delete, entry_bytes, read};
 use disk::simulated::SimDisk;
 use disk::{Disk, OpenMode};
 
@@ -80,4 +80,18 @@ fn a_ledger_that_is_strewn_over_many_segments_is_read_once() {
     let before = disk.read_bytes();
     (0..200).for_each(|entry| assert_eq!(read(&core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1, 0)));
     assert!(disk.read_bytes() - before < 200 * 100, "{} bytes", disk.read_bytes() - before);
+}
+
+#[test]
+fn segments_that_die_together_are_freed_in_rounds() {
+    let config = BookieConfig { segment_bytes: 32 << 10, ..config() };
+    let mut core = BookieCore::open(config, Arc::new(SimDisk::new(0))).unwrap().0;
+    (0..700).for_each(|entry| drop(add(&mut core, 1, entry, 3 << 10).unwrap()));
+    let segments = |core: &BookieCore| core.reader().stats().segments;
+    let before = segments(&core);
+    assert!(before > 110, "{before}");
+    delete(&mut core, 1).unwrap();
+    assert!((before - 100..before - 50).contains(&segments(&core)), "{} of {before} are left", segments(&core));
+    let ticks = (0..100).take_while(|_| core.tick() == Chore::Soon).count();
+    assert_eq!(segments(&core), 1, "after {ticks} ticks");
 }

@@ -309,10 +309,12 @@ impl Merge {
     fn look_up(&self, ledger: LedgerId) -> Result<Vec<Planned>, MergeError> {
         let mut parts = Vec::new();
         let mut others = Vec::new();
+        // The new segment gets the age of the youngest source, whatever that holds, and would hide what lies between.
+        let (Some(oldest), Some(youngest)) = (self.sources.first(), self.sources.last()) else { return Ok(Vec::new()) };
         {
             let state = self.shared.state.read();
             let Some(found) = state.ledgers.get(&ledger).filter(|found| !found.deleted) else { return Ok(Vec::new()) };
-            for segment in found.segments.iter().filter_map(|id| state.segments.get(id)) {
+            for segment in state.segments_of(found, oldest.age..=youngest.age) {
                 let source = self.sources.iter().position(|source| source.stamp == segment.stamp);
                 let run = match &segment.index {
                     Index::Sealed(runs) => runs.get(ledger).map(Run::Sealed),
@@ -338,9 +340,6 @@ impl Merge {
             found.sort_by_key(|planned| (planned.entry, std::cmp::Reverse(planned.source)));
             found.dedup_by_key(|planned| planned.entry);
         }
-        // The new segment gets the age of the youngest source, whatever that holds, and would hide what lies between.
-        let youngest = self.sources.last().map(|source| source.age);
-        others.retain(|(age, ..)| youngest.is_some_and(|youngest| *age < youngest));
         for (age, stamp, run) in others {
             let is_older = |planned: &Planned| self.sources[planned.source as usize].age < age;
             let overlaps = match &run {

@@ -31,6 +31,9 @@ pub(super) enum Record {
 /// Room is made at once for so many requests of a commit.
 const EXPECTED_STEPS: usize = 1024;
 
+/// A commit takes no further request when its deletions have gone through so many segments: everybody waits for that.
+const DELETED_ROWS: usize = 20_000;
+
 /// One commit in the making.
 #[derive(Default)]
 pub(super) struct Plan {
@@ -42,6 +45,8 @@ pub(super) struct Plan {
     /// Ledgers with a state record among the records.
     pub(super) saving: FxHashSet<LedgerId>,
     pub(super) steps: Vec<Step>,
+    /// Of each ledger that it deletes, the segments with entries.
+    deleted_rows: usize,
 }
 
 impl Plan {
@@ -107,7 +112,7 @@ impl BookieCore {
             let bytes = request.record_bytes();
             let is_first = plan.steps.is_empty();
             let fits = plan.bytes + bytes <= self.shared.config.commit_bytes && self.fits(&state, &plan, bytes);
-            if !is_first && !fits {
+            if !is_first && (!fits || plan.deleted_rows > DELETED_ROWS) {
                 break;
             }
             let Some(request) = requests.pop_front() else { break };
@@ -234,6 +239,7 @@ impl BookieCore {
         if ledger.deleted && ledger.saved_in.is_some() {
             return Ok(());
         }
+        plan.deleted_rows += ledger.segments.len();
         state.mark_deleted(id);
         state.unmarked.insert(id);
         self.may_collect = true;

@@ -28,6 +28,10 @@ const WRITE_AHEAD_BYTES: u64 = 4 << 20;
 const WRITE_AHEAD_STEP_BYTES: u64 = 256 << 10;
 /// Less than this is not worth a new segment, or a compaction, out of turn.
 const WORTH_BYTES: u64 = 3 << 20;
+/// One round frees segments with so many [rows](Segment::rows), which takes some milliseconds. With interleaved ledgers thousands die at once.
+const FREED_ROWS: usize = 50_000;
+/// What freeing a segment costs by itself, in rows.
+const ROWS_PER_FILE: usize = 500;
 
 impl BookieCore {
     /// Whether a further request fits into the segment behind what is planned.
@@ -295,9 +299,8 @@ impl BookieCore {
 
     /// The folder was synced: what was freed before will not come back.
     fn names_are_durable(&mut self) {
-        let mut state = self.shared.state.write();
         for mentioned in self.free.iter_mut().filter_map(|free| free.was.take()) {
-            state.segment_is_gone(&mentioned);
+            self.shared.state.write().segment_is_gone(&mentioned);
         }
     }
 
@@ -308,7 +311,8 @@ impl BookieCore {
 
     /// Frees the segments in which nothing lives any more, after what they alone know was written again.
     pub(super) fn collect(&mut self) {
-        self.may_collect = false;
+        (self.may_collect, self.has_more_to_free) = (false, false);
+        let (mut rows, mut is_cut_short) = (0, false);
         let current = self.writer.as_ref().map(|writer| writer.stamp.generation);
         let mut plan = Plan::default();
         let mut dead = Vec::new();
@@ -344,9 +348,10 @@ impl BookieCore {
                 }
                 plan.push_freed(id);
                 dead.push(id);
+                rows += ROWS_PER_FILE + segment.rows();
                 // The rest comes with the next round.
-                if plan.bytes > self.shared.config.segment_bytes as usize / 8 {
-                    self.may_collect = true;
+                if rows > FREED_ROWS || plan.bytes > self.shared.config.segment_bytes as usize / 8 {
+                    (self.may_collect, is_cut_short) = (true, true);
                     break;
                 }
             }
@@ -359,10 +364,11 @@ impl BookieCore {
             // Nothing is lost: the next deletion, seal or tick tries again.
             return;
         }
-        self.shared.state.write().unannounced.retain(|id| !announced.contains(id));
-        for id in dead {
-            self.free_segment(id);
-        }
+        self.shared.state.write().unannounced.retain(|id| announced.binary_search(id).is_err());
+        dead.iter().for_each(|id| self.free_segment(*id));
+        // What cannot be freed is not tried again at once.
+        let is_freed = |id| !self.shared.state.read().segments.contains_key(id);
+        self.has_more_to_free = is_cut_short && dead.iter().all(is_freed);
         self.have_garbage_removed();
     }
 

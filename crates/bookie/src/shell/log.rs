@@ -195,7 +195,7 @@ impl Log {
         self.committed = now();
         record(&batch.arrivals, self.committed, &times.answer_us);
         self.quickness.note(self.committed - began);
-        self.chore = if self.core.wants_write_ahead() { Chore::Soon } else { Chore::Later };
+        self.chore = if self.core.wants_tick_soon() { Chore::Soon } else { Chore::Later };
     }
 }
 
