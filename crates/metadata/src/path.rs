@@ -14,12 +14,10 @@ pub fn parent_of(path: &str) -> Option<&str> {
     }
 }
 
-/// Whether `path` is `prefix` or lies below it.
-pub(crate) fn covers(prefix: &str, path: &str) -> bool {
-    match path.strip_prefix(prefix) {
-        Some(rest) => rest.is_empty() || rest.starts_with('/') || prefix == "/",
-        None => false,
-    }
+/// The path and those above it, each once: the prefixes whose watches hear of it.
+pub(crate) fn covering(path: &str) -> impl Iterator<Item = &str> {
+    let above = path.match_indices('/').map(|(at, _)| &path[..at.max(1)]);
+    above.chain((path != "/").then_some(path))
 }
 
 /// A path that may be read.
@@ -124,7 +122,7 @@ mod tests {
             ("/a", "/ab", false),
             ("/a/b", "/a", false),
         ] {
-            assert_eq!(covers(prefix, path), expected, "{prefix} {path}");
+            assert_eq!(covering(path).any(|one| one == prefix), expected, "{prefix} {path}");
         }
     }
 

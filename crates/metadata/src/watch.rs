@@ -1,6 +1,6 @@
 //! Watches: bounded queues of changes, one per watcher.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
@@ -81,7 +81,6 @@ impl Watch {
 
 #[derive(Debug)]
 struct Queue {
-    prefix: String,
     /// Events up to this revision were there before the watch.
     after: i64,
     state: Mutex<QueueState>,
@@ -102,7 +101,10 @@ pub(crate) struct Watchers {
 
 #[derive(Debug, Default)]
 struct WatchersState {
-    queues: Vec<Weak<Queue>>,
+    /// By prefix: an event does not visit those that it is not for.
+    queues: BTreeMap<String, Vec<Weak<Queue>>>,
+    /// So many more watches are made before those that were dropped are looked for.
+    sweep_in: usize,
     closed: bool,
 }
 
@@ -115,9 +117,9 @@ impl Watchers {
     pub(crate) fn watch_after(&self, prefix: &str, after: i64) -> Watch {
         let mut state = self.state.lock();
         let fresh = QueueState { closed: state.closed, ..QueueState::default() };
-        let queue = Arc::new(Queue { prefix: prefix.into(), after, state: Mutex::new(fresh) });
-        state.queues.retain(|queue| queue.strong_count() > 0);
-        state.queues.push(Arc::downgrade(&queue));
+        let queue = Arc::new(Queue { after, state: Mutex::new(fresh) });
+        state.sweep_in = state.sweep_in.checked_sub(1).unwrap_or_else(|| state.sweep());
+        state.queues.entry(prefix.to_owned()).or_default().push(Arc::downgrade(&queue));
         Watch { queue }
     }
 
@@ -128,44 +130,66 @@ impl Watchers {
 
     /// Delivers what happened at a revision, to watches that are younger than it.
     pub(crate) fn publish_at(&self, revision: i64, events: &[Event]) {
-        if !events.is_empty() {
-            self.each(|queue, state| {
-                if revision <= queue.after {
-                    return;
-                }
-                for event in
-                    events.iter().filter(|event| event.path().is_none_or(|path| path::covers(&queue.prefix, path)))
-                {
-                    if state.events.len() >= WATCH_QUEUE_EVENTS || *event == Event::Resync {
-                        state.events.clear();
-                        state.events.push_back(Event::Resync);
-                    } else {
-                        state.events.push_back(event.clone());
+        let mut wakers = Vec::new();
+        let mut all = self.state.lock();
+        for event in events {
+            let mut deliver = |queues: &mut Vec<Weak<Queue>>| {
+                queues.retain(|queue| {
+                    let Some(queue) = queue.upgrade() else { return false };
+                    if revision > queue.after {
+                        wakers.extend(queue.state.lock().push(event));
                     }
-                }
-            });
+                    true
+                });
+            };
+            match event.path() {
+                Some(path) => path::covering(path)
+                    .for_each(|prefix| all.queues.get_mut(prefix).into_iter().for_each(&mut deliver)),
+                None => all.queues.values_mut().for_each(deliver),
+            }
         }
+        drop(all);
+        // Outside the locks: a waker may run anything.
+        wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Ends every watch, present and future.
     pub(crate) fn close(&self) {
-        self.state.lock().closed = true;
-        self.each(|_, state| state.closed = true);
-    }
-
-    fn each(&self, mut change: impl FnMut(&Queue, &mut QueueState)) {
-        let mut wakers = Vec::new();
-        self.state.lock().queues.retain(|queue| {
-            let Some(queue) = queue.upgrade() else { return false };
+        let mut all = self.state.lock();
+        all.closed = true;
+        let queues = std::mem::take(&mut all.queues);
+        drop(all);
+        for queue in queues.values().flatten().filter_map(Weak::upgrade) {
             let mut state = queue.state.lock();
-            change(&queue, &mut state);
-            if !state.events.is_empty() || state.closed {
-                wakers.extend(state.waker.take());
-            }
-            true
+            state.closed = true;
+            let waker = state.waker.take();
+            drop(state);
+            waker.into_iter().for_each(Waker::wake);
+        }
+    }
+}
+
+impl WatchersState {
+    /// Forgets the watches that were dropped. Returns how many are left.
+    fn sweep(&mut self) -> usize {
+        self.queues.retain(|_, queues| {
+            queues.retain(|queue| queue.strong_count() > 0);
+            !queues.is_empty()
         });
-        // Outside the locks: a waker may run anything.
-        wakers.into_iter().for_each(Waker::wake);
+        self.queues.values().map(Vec::len).sum()
+    }
+}
+
+impl QueueState {
+    /// Returns who is to be woken.
+    fn push(&mut self, event: &Event) -> Option<Waker> {
+        if self.events.len() >= WATCH_QUEUE_EVENTS || *event == Event::Resync {
+            self.events.clear();
+            self.events.push_back(Event::Resync);
+        } else {
+            self.events.push_back(event.clone());
+        }
+        self.waker.take()
     }
 }
 
@@ -193,8 +217,16 @@ mod tests {
     #[test]
     fn a_dropped_watch_is_forgotten() {
         let watchers = Watchers::default();
-        drop(watchers.watch("/a"));
-        watchers.publish(&[created(1)]);
-        assert!(watchers.state.lock().queues.is_empty());
+        (0..100).for_each(|number| drop(watchers.watch(&format!("/a/{number}"))));
+        assert_eq!(watchers.state.lock().queues.keys().collect::<Vec<_>>(), ["/a/99"]);
+    }
+
+    #[test]
+    fn an_event_reaches_the_watches_of_its_node_and_those_above_once() {
+        let watchers = Watchers::default();
+        let mut watches = ["/", "/a", "/a/1", "/a/12", "/a/12/b", "/b"].map(|prefix| watchers.watch(prefix));
+        watchers.publish(&[created(12), Event::ChildrenChanged { path: "/".into() }]);
+        let counts = watches.each_mut().map(|watch| std::iter::from_fn(|| watch.try_next()).count());
+        assert_eq!(counts, [2, 1, 0, 1, 0, 0]);
     }
 }
