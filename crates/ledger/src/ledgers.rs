@@ -26,7 +26,7 @@ use crate::{BookieAccess, LedgerError, LedgerWriter, OnFailure, Quorums, Seats, 
 pub(crate) const MAX_TRIES: usize = 32;
 
 /// Ledgers whose readers' knowledge is kept; about 200 bytes each.
-const MAX_CACHED_LAYOUTS: usize = 4096;
+const MAX_CACHED_LAYOUTS: usize = 16_384;
 
 /// How new ledgers are made and old ones are read.
 #[derive(Clone, Debug)]
@@ -359,14 +359,14 @@ impl Ledgers {
     }
 
     fn begin(&self, ledger: LedgerId, Draft { quorums, ensemble, metadata }: Draft) -> Result<NewLedger, LedgerError> {
-        let digester = self.remember(ledger, &metadata)?.digester.clone();
+        let layout = self.remember(ledger, &metadata)?;
         let on_failure = match self.bookies.can_replace() {
             false => OnFailure::Seal,
             true if self.config.delays_ensemble_changes => OnFailure::ReplaceWhenNeeded,
             true => OnFailure::Replace,
         };
-        let writer = LedgerWriter::new(ledger, quorums, on_failure, digester, self.key());
-        Ok(NewLedger { writer, seats: Seats::new(ledger, quorums, ensemble) })
+        let writer = LedgerWriter::new(ledger, quorums, on_failure, layout.digester.clone(), self.key());
+        Ok(NewLedger { writer, seats: Seats::new(ledger, &layout, ensemble) })
     }
 
     /// Bookies for a new ledger, with the ways to them.
@@ -494,7 +494,10 @@ impl Ledgers {
             reads_begin_at: known.map_or(ledger.0, |known| known.reads_begin_at.load(Ordering::Relaxed)).into(),
         });
         if layouts.len() >= MAX_CACHED_LAYOUTS {
-            layouts.clear();
+            // Not all: who reads more ledgers than that in turn would never find one. The oldest are the likeliest to be read no more.
+            let mut ids: Vec<LedgerId> = layouts.keys().copied().collect();
+            let (oldest, ..) = ids.select_nth_unstable(MAX_CACHED_LAYOUTS / 8);
+            oldest.iter().for_each(|ledger| drop(layouts.remove(ledger)));
         }
         layouts.insert(ledger, layout.clone());
         Ok(layout)

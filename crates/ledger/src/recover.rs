@@ -63,7 +63,8 @@ pub(crate) async fn find_end(
                 RecoveryEffect::Replace { bookie, entry } => {
                     let mut ensemble = segments.last().expect("decoded metadata has a segment").bookies.clone();
                     avoided.insert(ensemble[bookie].clone());
-                    let successor = ledgers.successor(ledger, layout.quorums, &ensemble, bookie, avoided.clone()).await;
+                    let wanted = (layout.quorums, layout.groups.as_deref());
+                    let successor = ledgers.successor(ledger, wanted, &ensemble, bookie, avoided.clone()).await;
                     let is_found = successor.is_some();
                     if let Some(successor) = successor {
                         ensemble[bookie] = successor.bookie;

@@ -1,35 +1,84 @@
 use std::pin::Pin;
 use std::task::Poll;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+type Request<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// So many are polled each time, so that any executor will do: mostly there are hardly more than bookies.
+const POLLED: usize = 64;
+
 /// Requests of one operation that are under way. Dropped with it.
-pub(crate) struct Requests<'a, T>(Vec<Pin<Box<dyn Future<Output = T> + Send + 'a>>>);
+pub(crate) struct Requests<'a, T> {
+    newest: Vec<Request<'a, T>>,
+    /// Polled when they are woken: a bookie that hangs owes a recovery two for each entry.
+    older: Option<FuturesUnordered<Request<'a, T>>>,
+}
 
 impl<'a, T> Requests<'a, T> {
     pub(crate) fn new() -> Requests<'a, T> {
-        Requests(Vec::new())
+        Requests { newest: Vec::new(), older: None }
     }
 
     pub(crate) fn push(&mut self, request: impl Future<Output = T> + Send + 'a) {
-        self.0.push(Box::pin(request));
+        if self.newest.len() == POLLED {
+            self.older.get_or_insert_default().push(self.newest.remove(0));
+        }
+        self.newest.push(Box::pin(request));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.newest.is_empty() && self.older.as_ref().is_none_or(FuturesUnordered::is_empty)
     }
 
-    /// The next answer. All are polled each time, and any executor will do: there are hardly more than bookies, but for those that one
-    /// bookie owes us which hangs. Nothing is lost when it is dropped half-way.
+    /// The next answer. Nothing is lost when it is dropped half-way.
     pub(crate) async fn next(&mut self) -> T {
         assert!(!self.is_empty(), "an operation waits for nothing");
         std::future::poll_fn(|context| {
-            for index in 0..self.0.len() {
-                if let Poll::Ready(answer) = self.0[index].as_mut().poll(context) {
-                    drop(self.0.remove(index));
+            if let Some(Poll::Ready(Some(answer))) = self.older.as_mut().map(|older| older.poll_next_unpin(context)) {
+                return Poll::Ready(answer);
+            }
+            for index in 0..self.newest.len() {
+                if let Poll::Ready(answer) = self.newest[index].as_mut().poll(context) {
+                    drop(self.newest.remove(index));
                     return Poll::Ready(answer);
                 }
             }
             Poll::Pending
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn those_that_hang_are_not_polled_for_ever_and_still_answered() {
+        let (polls, mut owed) = (&AtomicUsize::new(0), Vec::new());
+        let mut requests = Requests::new();
+        for number in 0..1000 {
+            let (answer, mut answered) = oneshot::channel();
+            owed.push(answer);
+            requests.push(std::future::poll_fn(move |context| {
+                polls.fetch_add(1, Ordering::Relaxed);
+                Pin::new(&mut answered).poll(context).map(Result::unwrap)
+            }));
+            requests.push(async move { number });
+            assert_eq!(requests.next().await, number);
+        }
+        assert!(polls.load(Ordering::Relaxed) < 1000 * 2 * POLLED, "{polls:?}");
+        owed.into_iter().for_each(|answer| answer.send(1).unwrap());
+        let mut answers = 0;
+        while !requests.is_empty() {
+            answers += requests.next().await;
+        }
+        assert_eq!(answers, 1000);
     }
 }

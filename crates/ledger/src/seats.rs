@@ -5,12 +5,16 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, Seat};
 
+use crate::ledgers::Layout;
+use crate::placement::Groups;
 use crate::{BookieAccess, EnsembleChange, ExplicitLac, LacNews, Quorums, WriterEvent};
 
 /// The bookies that are, or were, in the ensemble of a ledger that is being written, with the way to each.
 pub struct Seats {
     ledger: LedgerId,
     quorums: Quorums,
+    /// Here, so that looking for successors in vain asks the metadata store nothing: every ledger does so while a bookie is down.
+    groups: Option<Box<Groups>>,
     /// By seat.
     taken: Vec<(BookieId, Arc<dyn BookieAccess>)>,
     /// By position in the ensemble.
@@ -22,6 +26,7 @@ pub struct Seats {
 pub struct Vacancies {
     pub(crate) ledger: LedgerId,
     pub(crate) quorums: Quorums,
+    pub(crate) groups: Option<Box<Groups>>,
     pub(crate) first_entry: EntryId,
     pub(crate) positions: Vec<usize>,
     /// As it is now, the failed ones included.
@@ -49,8 +54,9 @@ pub struct Successor {
 
 impl Seats {
     /// In the order of the first ensemble.
-    pub(crate) fn new(ledger: LedgerId, quorums: Quorums, bookies: Vec<(BookieId, Arc<dyn BookieAccess>)>) -> Seats {
-        Seats { ledger, quorums, ensemble: (0..bookies.len() as u32).map(Seat).collect(), taken: bookies }
+    pub(crate) fn new(ledger: LedgerId, layout: &Layout, bookies: Vec<(BookieId, Arc<dyn BookieAccess>)>) -> Seats {
+        let (quorums, groups) = (layout.quorums, layout.groups.clone());
+        Seats { ledger, quorums, groups, ensemble: (0..bookies.len() as u32).map(Seat).collect(), taken: bookies }
     }
 
     /// Where an add for that seat goes.
@@ -80,6 +86,7 @@ impl Seats {
         Vacancies {
             ledger: self.ledger,
             quorums: self.quorums,
+            groups: self.groups.clone(),
             first_entry: change.first_entry,
             positions: change.positions.clone(),
             avoided: if change.is_first_try { failed.collect() } else { BTreeSet::new() },

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerState, Segment};
 
 use crate::ledgers::{MAX_TRIES, Replaced};
+use crate::placement::Groups;
 use crate::{LedgerError, Ledgers, Quorums, Succession, Successor, Vacancies};
 
 impl Ledgers {
@@ -15,12 +16,15 @@ impl Ledgers {
     /// Where nobody is found, or the metadata cannot be written, the positions stay vacant. A write whose outcome is unknown
     /// does no harm then: the writer counts no ack of a vacant position, whoever stands there.
     pub async fn replace_bookies(&self, vacancies: &Vacancies) -> Succession {
-        let &Vacancies { ledger, quorums, first_entry, ref ensemble, ref avoided, ref positions } = vacancies;
+        let &Vacancies { ledger, quorums, first_entry, ref groups, ref ensemble, ref avoided, ref positions } =
+            vacancies;
         avoided.iter().for_each(|failed| self.bookies().note_failure(failed));
         let mut changed = ensemble.clone();
         let mut successors = Vec::new();
         for &position in positions {
-            if let Some(successor) = self.successor(ledger, quorums, &changed, position, avoided.clone()).await {
+            if let Some(successor) =
+                self.successor(ledger, (quorums, groups.as_deref()), &changed, position, avoided.clone()).await
+            {
                 changed[position] = successor.bookie.clone();
                 successors.push(successor);
             }
@@ -47,19 +51,13 @@ impl Ledgers {
     pub(crate) async fn successor(
         &self,
         ledger: LedgerId,
-        quorums: Quorums,
+        (quorums, groups): (Quorums, Option<&Groups>),
         ensemble: &[BookieId],
         position: usize,
         mut avoided: BTreeSet<BookieId>,
     ) -> Option<Successor> {
-        let groups = match self.layout_of(ledger).await {
-            Ok(layout) => layout.groups.clone(),
-            // That it is gone shows when the successor is to be named.
-            Err(LedgerError::NotFound { .. }) => None,
-            Err(_) => return None,
-        };
         loop {
-            let bookie = match self.bookies().replace_in(groups.as_deref(), quorums, ensemble, position, &avoided) {
+            let bookie = match self.bookies().replace_in(groups, quorums, ensemble, position, &avoided) {
                 Ok(bookie) => bookie,
                 Err(error) => {
                     tracing::debug!(%ledger, failed = %ensemble[position], %error, "nobody can take over from a bookie");

@@ -201,6 +201,27 @@ fn readers_find_entries_that_have_moved() {
 }
 
 #[test]
+fn a_read_of_a_striped_ledger_brings_many_entries() {
+    let cluster = cluster(3, (3, 2, 2));
+    let mut writing = cluster.begin();
+    let ledger = writing.writer.ledger();
+    (0..80).for_each(|_| cluster.add(&mut writing, b"a"));
+    let read = |first, last, max_bytes| {
+        let views = run(cluster.ledgers.read(ledger, EntryId(first), EntryId(last), max_bytes)).unwrap();
+        views.iter().map(|view| view.header.entry.0).collect::<Vec<i64>>()
+    };
+    let bytes = cluster.bookies[0].stored(ledger, 0).unwrap().len();
+    assert_eq!(read(0, 79, usize::MAX), Vec::from_iter(0..69));
+    assert_eq!(read(47, 49, usize::MAX), [47, 48, 49]);
+    assert_eq!((read(5, 49, 3 * bytes + 1), read(5, 49, 0)), (vec![5, 6, 7], vec![5]));
+    cluster.kill(1);
+    assert_eq!(read(0, 4, usize::MAX), [0, 1, 2, 3, 4], "each has another copy");
+    cluster.bookies.iter().for_each(|bookie| bookie.damage(ledger, 3));
+    assert_eq!(read(0, 4, usize::MAX), [0, 1, 2]);
+    assert!(run(cluster.ledgers.read(ledger, EntryId(3), EntryId(4), usize::MAX)).is_err());
+}
+
+#[test]
 fn sticky_reads_stay_with_a_bookie_that_answers() {
     let cluster = cluster(3, (3, 3, 2));
     let mut writing = cluster.begin();

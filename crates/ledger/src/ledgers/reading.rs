@@ -1,5 +1,6 @@
 //! Reading entries from whichever replica has them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,6 +12,9 @@ use super::replicas::Replicas;
 use super::{Layout, Ledgers, Verify};
 use crate::LedgerError;
 use crate::requests::Requests;
+
+/// So many entries of a striped ledger are asked for at once, wave after wave: the first entry may be far smaller than the others.
+const STRIPED_WAVES: [usize; 3] = [4, 16, 48];
 
 impl Ledgers {
     /// Reads entries `first..=last`, in order and without gaps, as many as fit into `max_bytes` but at least one. Payloads are
@@ -26,9 +30,48 @@ impl Ledgers {
         let mut layout = self.layout_of(ledger).await?;
         loop {
             match self.read_replicas(ledger, &layout, (first, last), max_bytes).await {
-                Ok(entries) => return Ok(entries),
+                Ok(mut entries) => {
+                    if layout.is_striped() && first < last {
+                        self.read_stripes(ledger, &layout, &mut entries, last, max_bytes).await;
+                    }
+                    return Ok(entries);
+                }
                 // Others may hold the entry by now: bookies that are lost are replaced.
                 Err(error) => layout = self.newer_layout(ledger, &layout).await.ok_or(error)?,
+            }
+        }
+    }
+
+    /// Adds what follows `entries`, where each has to be asked for by itself: as many as would fit if they were like the largest so far, up
+    /// to the first that cannot be read.
+    async fn read_stripes(
+        &self,
+        ledger: LedgerId,
+        layout: &Layout,
+        entries: &mut Vec<EntryView>,
+        last: EntryId,
+        max_bytes: usize,
+    ) {
+        for wave in STRIPED_WAVES {
+            let sizes = || entries.iter().map(|entry| entry.bytes().len());
+            let mut room = max_bytes.saturating_sub(sizes().sum());
+            let count = wave.min(room / sizes().max().unwrap_or(1));
+            let first = entries[0].header.entry.0 + entries.len() as i64;
+            let wanted = (first..=last.0).take(count).map(EntryId);
+            let mut requests = Requests::new();
+            for entry in wanted.clone() {
+                requests.push(async move { (entry, self.read_replicas(ledger, layout, (entry, entry), 0).await) });
+            }
+            let mut arrived = BTreeMap::new();
+            for entry in wanted {
+                while !arrived.contains_key(&entry) {
+                    arrived.extend([requests.next().await]);
+                }
+                // Whoever goes on from there hears of the error.
+                let found = arrived.remove(&entry).and_then(Result::ok).and_then(|mut one| one.pop());
+                let Some(found) = found.filter(|found| found.bytes().len() <= room) else { return };
+                room -= found.bytes().len();
+                entries.push(found);
             }
         }
     }
