@@ -80,25 +80,37 @@ impl EntrySet {
             let (chunk, low) = split(at);
             let chunk_end = chunk * CHUNK + CHUNK - 1;
             let high = split(last.min(chunk_end)).1;
-            let chunk = self.find(chunk).map_or(chunk, |(first, _)| first);
-            let slot = self.chunks.entry(chunk).or_insert_with(|| Chunk::Bits { words: Box::new([0; WORDS]), ones: 0 });
-            if let Chunk::Bits { words, ones } = slot {
-                for (index, word) in words.iter_mut().enumerate().take(high / 64 + 1).skip(low / 64) {
-                    let from = low.saturating_sub(index * 64).min(63);
-                    let to = (high - index * 64).min(63);
-                    let mask = (u64::MAX << from) & (u64::MAX >> (63 - to));
-                    added += u64::from((mask & !*word).count_ones());
-                    *ones += (mask & !*word).count_ones();
-                    *word |= mask;
-                }
-                if i64::from(*ones) == CHUNK {
-                    self.fill(chunk);
-                }
-            }
+            let mask = |index: usize| {
+                let (from, to) = (low.saturating_sub(index * 64).min(63), (high - index * 64).min(63));
+                (index, (u64::MAX << from) & (u64::MAX >> (63 - to)))
+            };
+            added += self.set_bits(chunk, (low / 64..=high / 64).map(mask));
             at = chunk_end + 1;
         }
-        self.len += added;
         added
+    }
+
+    /// Adds those of the entries `64 * index` and following whose bits are set; returns how many of them are new.
+    pub(crate) fn insert_word(&mut self, index: usize, bits: u64) -> u64 {
+        if bits == 0 { 0 } else { self.set_bits((index / WORDS) as i64, [(index % WORDS, bits)]) }
+    }
+
+    /// In one chunk, by the index of the word; one at least. Returns how many of them are new.
+    fn set_bits(&mut self, chunk: i64, masks: impl IntoIterator<Item = (usize, u64)>) -> u64 {
+        let chunk = self.find(chunk).map_or(chunk, |(first, _)| first);
+        let slot = self.chunks.entry(chunk).or_insert_with(|| Chunk::Bits { words: Box::new([0; WORDS]), ones: 0 });
+        let Chunk::Bits { words, ones } = slot else { return 0 };
+        let mut added = 0;
+        for (index, mask) in masks {
+            added += (mask & !words[index]).count_ones();
+            words[index] |= mask;
+        }
+        *ones += added;
+        if i64::from(*ones) == CHUNK {
+            self.fill(chunk);
+        }
+        self.len += u64::from(added);
+        u64::from(added)
     }
 
     /// Removes everything up to and including `last`; returns how many were there.
@@ -177,6 +189,17 @@ impl EntrySet {
         words.filter(|words| words.bits != 0)
     }
 
+    /// How many [`Self::ranges`] there are, without going through them.
+    pub(crate) fn range_count(&self) -> usize {
+        let (mut count, mut goes_on_at) = (0, None);
+        for Words { index, count: words, bits } in self.words() {
+            let before = bits << 1 | u64::from(goes_on_at == Some(index));
+            count += (bits & !before).count_ones() as usize;
+            goes_on_at = (bits >> 63 == 1).then_some(index + words);
+        }
+        count
+    }
+
     /// The maximal ranges, first and last inclusive, in order.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = (i64, i64)> + '_ {
         let mut at = 0;
@@ -221,6 +244,7 @@ mod tests {
     #[derive(Clone, Debug)]
     enum Step {
         Insert(i64, i64),
+        InsertWord(usize, u64),
         RemoveThrough(i64),
     }
 
@@ -228,6 +252,7 @@ mod tests {
         #[test]
         fn behaves_like_a_set(steps in prop::collection::vec(prop_oneof![
             4 => (0..5000i64, prop_oneof![0..3i64, 0..2500i64]).prop_map(|(first, more)| Step::Insert(first, first + more)),
+            4 => (0..80usize, prop_oneof![any::<u64>(), Just(0), Just(u64::MAX)]).prop_map(|(index, bits)| Step::InsertWord(index, bits)),
             1 => (0..5000i64).prop_map(Step::RemoveThrough),
         ], 1..30), probes in prop::collection::vec(0..8000i64, 20)) {
             let (mut set, mut model) = (EntrySet::default(), BTreeSet::new());
@@ -236,6 +261,10 @@ mod tests {
                     Step::Insert(first, last) => {
                         let new = (first..=last).filter(|&entry| model.insert(entry)).count();
                         prop_assert_eq!(set.insert(first, last), new as u64);
+                    }
+                    Step::InsertWord(index, bits) => {
+                        let new = (0..64).filter(|bit| bits >> bit & 1 == 1 && model.insert(64 * index as i64 + bit)).count();
+                        prop_assert_eq!(set.insert_word(index, bits), new as u64);
                     }
                     Step::RemoveThrough(last) => {
                         let kept = model.split_off(&(last + 1));
@@ -248,6 +277,7 @@ mod tests {
             let listed: Vec<i64> = set.ranges().flat_map(|(first, last)| first..=last).collect();
             prop_assert_eq!(&listed, &model.iter().copied().collect::<Vec<_>>());
             let ranges: Vec<_> = set.ranges().collect();
+            prop_assert_eq!(set.range_count(), ranges.len());
             prop_assert!(ranges.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0));
             for probe in probes {
                 prop_assert_eq!(set.contains(probe), model.contains(&probe));

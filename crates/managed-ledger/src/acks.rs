@@ -257,7 +257,12 @@ impl Acks {
         self.partial = partial.into_iter().filter(|(position, _)| !self.contains(*position)).collect();
     }
 
-    /// Number of maximal ranges beyond the mark-delete position, at most `limit`.
+    /// Number of maximal ranges beyond the mark-delete position.
+    pub(crate) fn range_count(&self) -> usize {
+        self.acked.values().map(EntrySet::range_count).sum()
+    }
+
+    /// The same, at most `limit`: quick where that is small.
     pub(crate) fn count_ranges(&self, limit: usize) -> usize {
         self.acked.values().flat_map(EntrySet::ranges).take(limit).count()
     }
@@ -307,14 +312,22 @@ impl Acks {
         for map in stored.bitmaps {
             // A Java bit set: bit e is entry e.
             for (index, &word) in map.values.iter().enumerate() {
-                (0..64).filter(|bit| word >> bit & 1 == 1).for_each(|bit| {
-                    let entry = index as i64 * 64 + bit;
-                    self.restore(LedgerId(map.key), entry, entry);
-                });
+                self.restore_word(LedgerId(map.key), index, word as u64);
             }
         }
         for info in stored.partial {
             self.restore_partial(Position::new(info.position.ledger_id, info.position.entry_id), &info.delete_set);
+        }
+    }
+
+    /// [`Acks::restore`] for those of the entries `64 * index` and following whose bits are set.
+    fn restore_word(&mut self, ledger: LedgerId, index: usize, bits: u64) {
+        if bits == 0 {
+            return;
+        }
+        let new = bits & !self.word(Position::new(ledger.0, 64 * index as i64));
+        if new != 0 {
+            self.acked_entries += self.acked.entry(ledger).or_default().insert_word(index, new);
         }
     }
 
@@ -338,6 +351,21 @@ impl Acks {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn words_are_restored_like_their_entries() {
+        let bits = [0b1011, -1, 0, i64::MIN, 1];
+        for mark in
+            [Position::new(1, 9), Position::new(2, -1), Position::new(2, 1), Position::new(2, 100), Position::new(3, 0)]
+        {
+            let (mut by_word, mut by_entry) = (Acks::new(mark), Acks::new(mark));
+            let bitmaps = [LongListMap { key: 2, values: bits.to_vec() }];
+            by_word.restore_all(&Stored { ranges: &[], bitmaps: &bitmaps, partial: &[] }, &Line::default());
+            let entries = (0..320).filter(|entry| bits[*entry as usize / 64] >> (entry % 64) & 1 == 1);
+            entries.for_each(|entry| by_entry.restore(LedgerId(2), entry, entry));
+            assert_eq!(by_word, by_entry, "behind {mark}");
+        }
+    }
 
     #[test]
     fn words_say_the_same_as_single_looks() {

@@ -29,6 +29,8 @@ pub struct ManagedLedgerConfig {
     pub lazy_cursor_interval: Duration,
     /// `managedLedgerCursorMaxEntriesPerLedger`, 50 000.
     pub max_entries_per_cursor_ledger: u64,
+    /// Its bytes, beside a few times those of the cursor's state. With many holes each entry is large.
+    pub max_cursor_ledger_bytes: u64,
     /// `managedLedgerCursorRolloverTimeInSeconds`, 14 400 s.
     pub cursor_rollover_time: Duration,
     /// `managedLedgerMaxUnackedRangesToPersistInMetadataStore`, 1000. Above it a closed cursor stays in its ledger.
@@ -59,6 +61,7 @@ impl Default for ManagedLedgerConfig {
             max_rollover_time: Duration::from_secs(240 * 60),
             retention: Retention::default(),
             lazy_cursor_interval: Duration::from_secs(1),
+            max_cursor_ledger_bytes: 256 << 20,
             max_entries_per_cursor_ledger: 50_000,
             cursor_rollover_time: Duration::from_secs(14_400),
             max_ranges_in_metadata: 1000,

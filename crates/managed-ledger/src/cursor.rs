@@ -190,7 +190,7 @@ impl Cursor {
             ledger: current.map(|ledger| (ledger.appender.ledger(), ledger.appender.last_confirmed())),
             switched_ms: current.map_or(opened_ms, |ledger| ledger.opened_unix_ms),
             ranges: self.acks.ranges().take(max_ranges).collect(),
-            range_count: self.acks.count_ranges(usize::MAX),
+            range_count: self.acks.range_count(),
             properties: properties.map(|property| (property.name.clone(), property.value)).collect(),
         }
     }

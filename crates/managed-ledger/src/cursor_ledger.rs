@@ -69,7 +69,9 @@ impl CursorLedger {
         let age_ms = now.monotonic_ms.saturating_sub(self.opened_ms);
         // The snapshot it began with does not count: one that is larger than the limit would roll for ever.
         let since = self.entries - self.opening;
+        let max_bytes = config.max_cursor_ledger_bytes + (2 * DELTAS * self.snapshot_bytes) as u64;
         since >= config.max_entries_per_cursor_ledger
+            || self.appender.length() >= max_bytes && since > 0
             || age_ms >= config.cursor_rollover_time.as_millis() as u64 && since > 0
     }
 
@@ -213,50 +215,48 @@ fn parts(acks: &Acks, properties: &[LongProperty], max_ranges: usize) -> impl It
     })
 }
 
-/// Puts a cursor together from the entries of its ledger, last one first.
-pub(crate) struct Replay {
-    entries: Vec<(i64, PositionInfo)>,
-    /// Of the last one.
-    unknown: Vec<u8>,
+/// Puts a cursor together from the entries of its ledger: the last one first, the others in any order.
+pub(crate) struct Replay<'a> {
+    line: &'a Line,
+    acks: Acks,
+    /// The first entry needed.
+    pub begins_at: i64,
+    /// To the last entry.
+    attached: Attached,
 }
 
-impl Replay {
+impl<'a> Replay<'a> {
     /// The last entry of the ledger.
-    pub(crate) fn new(entry: i64, last: &[u8]) -> Result<Replay, DecodeError> {
-        Ok(Replay { entries: vec![(entry, PositionInfo::decode(last)?)], unknown: POSITION_INFO.unknown(last) })
-    }
-
-    /// The first entry needed.
-    pub(crate) fn begins_at(&self) -> i64 {
-        let (entry, last) = &self.entries[0];
-        last.delta.as_ref().map_or(*entry, |delta| delta.snapshot.clamp(0, *entry))
+    pub(crate) fn new(entry: i64, last: &[u8], line: &'a Line) -> Result<Replay<'a>, DecodeError> {
+        let info = PositionInfo::decode(last)?;
+        let mut replay = Replay {
+            line,
+            acks: Acks::new(Position::new(info.ledger_id, info.entry_id)),
+            begins_at: info.delta.as_ref().map_or(entry, |delta| delta.snapshot.clamp(0, entry)),
+            attached: Attached { properties: info.properties.clone(), unknown: POSITION_INFO.unknown(last) },
+        };
+        replay.add(&info);
+        Ok(replay)
     }
 
     /// An entry between [`Replay::begins_at`] and the last one.
-    pub(crate) fn add(&mut self, entry: i64, info: PositionInfo) {
-        self.entries.push((entry, info));
+    pub(crate) fn add(&mut self, info: &PositionInfo) {
+        let stored = Stored {
+            ranges: &info.individual_deleted_messages,
+            bitmaps: &info.individual_deleted_message_ranges,
+            partial: &info.batched_entry_deletion_index_info,
+        };
+        self.acks.restore_all(&stored, self.line);
+        if let Some(delta) = &info.delta {
+            delta.acked.chunks_exact(3).for_each(|range| self.acks.restore(LedgerId(range[0]), range[1], range[2]));
+            self.acks.restore_all(&Stored { ranges: &[], bitmaps: &[], partial: &delta.partial }, self.line);
+        }
     }
 
     /// The state, and what was attached to the last entry.
-    pub(crate) fn finish(self, line: &Line) -> (Acks, Attached) {
-        let last = &self.entries[0].1;
-        let mut acks = Acks::new(Position::new(last.ledger_id, last.entry_id));
-        for (_, info) in &self.entries {
-            acks.restore_all(
-                &Stored {
-                    ranges: &info.individual_deleted_messages,
-                    bitmaps: &info.individual_deleted_message_ranges,
-                    partial: &info.batched_entry_deletion_index_info,
-                },
-                line,
-            );
-            if let Some(delta) = &info.delta {
-                delta.acked.chunks_exact(3).for_each(|range| acks.restore(LedgerId(range[0]), range[1], range[2]));
-                acks.restore_all(&Stored { ranges: &[], bitmaps: &[], partial: &delta.partial }, line);
-            }
-        }
-        acks.settle(line);
-        (acks, Attached { properties: last.properties.clone(), unknown: self.unknown })
+    pub(crate) fn finish(mut self) -> (Acks, Attached) {
+        self.acks.settle(self.line);
+        (self.acks, self.attached)
     }
 }
 

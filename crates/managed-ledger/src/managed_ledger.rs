@@ -73,6 +73,8 @@ pub struct ManagedLedger {
 
     cursors: FewMap<CursorId, Box<Slot>>,
     last_cursor: u64,
+    /// Who wrote to a ledger when it last answered.
+    cursor_ledgers: OnDemand<BTreeMap<LedgerId, CursorId>>,
 
     cache: EntryCache,
     counts: ReadCounts,
@@ -320,8 +322,12 @@ impl ManagedLedger {
         match event {
             Event::Appended(done) => self.appended(now, [done], out),
             Event::Finished(result) => {
+                // These come by the thousand, and there may be a thousand cursors, none of which waits for them.
+                let is_aside = matches!(result.purpose, Purpose::Read { .. } | Purpose::Cleanup);
                 self.finished(now, result, out);
-                self.drive(now, out);
+                if !is_aside || self.needs_drive(now) {
+                    self.drive(now, out);
+                }
             }
         }
     }
@@ -354,7 +360,7 @@ impl ManagedLedger {
             part.entries = entry.0 as u64 + 1;
             part.bytes += add.bytes as u64;
             self.confirmed_index = add.first_index + u64::from(add.messages);
-            if self.cursors.is_empty() && self.readers.is_empty() {
+            if self.readers.is_empty() {
                 self.budget.pass_by(&data);
             } else {
                 self.cache.push(position, data, &self.budget);

@@ -232,6 +232,28 @@ fn on_a_full_disk_adds_are_refused_and_what_is_consumed_is_trimmed() {
 }
 
 #[test]
+fn a_cursor_ledger_with_large_entries_is_full_by_its_bytes() {
+    let mut world =
+        World::new(1, ManagedLedgerConfig { max_cursor_ledger_bytes: 1 << 10, ..ManagedLedgerConfig::default() });
+    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let id = cursor(&mut world, &mut ml, &mut shell, "s", true);
+    add(&world, &mut ml, &mut shell, 0..200);
+    settle(&mut world, &mut ml, &mut shell);
+    let mut ledgers = Vec::new();
+    for entry in (1..200).step_by(2) {
+        let (ack, mut out) = (Ack::Individual { position: Position::new(0, entry), remaining: vec![] }, Effects::new());
+        ml.ack(world.now, id, &ack, Some(9), &mut out);
+        shell.take(&mut out);
+        assert_eq!(settle(&mut world, &mut ml, &mut shell), ["ack 9"]);
+        ledgers.extend(ml.cursor_stats(id, 0).unwrap().ledger.map(|(ledger, _)| ledger));
+    }
+    ledgers.dedup();
+    assert!((2..10).contains(&ledgers.len()), "{ledgers:?}");
+    let ml = world.open();
+    assert_eq!(ml.acked_ranges(ml.cursor_named("s").unwrap()), 100);
+}
+
+#[test]
 fn while_no_cursor_ledger_can_be_had_acknowledgements_go_into_the_node() {
     let mut world = World::new(1, ManagedLedgerConfig { max_entries_per_ledger: 1000, ..small() });
     let (mut ml, mut shell) = (world.open(), Shell::default());

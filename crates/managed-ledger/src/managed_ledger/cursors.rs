@@ -11,6 +11,9 @@ use crate::effect::CursorError;
 use crate::formats::{LongProperty, StringProperty};
 use crate::task::PutError;
 
+/// So many are looked through sooner than looked up.
+const FEW_CURSORS: usize = 4;
+
 pub(super) struct Slot {
     pub cursor: Cursor,
     pub phase: Phase,
@@ -354,7 +357,7 @@ impl ManagedLedger {
     /// How many runs of acknowledged entries there are behind the mark-delete position.
     #[must_use]
     pub fn acked_ranges(&self, id: CursorId) -> usize {
-        self.cursors.get(&id).map_or(0, |slot| slot.cursor.acks.ranges().count())
+        self.cursors.get(&id).map_or(0, |slot| slot.cursor.acks.range_count())
     }
 
     /// The mark-delete position of the slowest durable cursor.
@@ -383,10 +386,8 @@ impl ManagedLedger {
     }
 
     pub(super) fn cursor_answered(&mut self, now: Now, answer: Answer, out: &mut Effects) {
-        let ledger = answer.ledger();
-        let id = self.cursors.iter().find(|(_, slot)| slot.cursor.writes_to(ledger)).map(|(&id, _)| id);
         // Nobody's: an answer for a ledger, or from a time, that is over.
-        let Some(id) = id else { return };
+        let Some(id) = self.writer_of(answer.ledger()) else { return };
         if self.is_over() || self.cursors.get(&id).is_none_or(|slot| slot.phase != Phase::Live) {
             return;
         }
@@ -397,6 +398,21 @@ impl ManagedLedger {
                 cursor.drive(now, ml.owner, ml.config, out, work);
             }
         });
+    }
+
+    fn writer_of(&mut self, ledger: LedgerId) -> Option<CursorId> {
+        let writes = |id: &CursorId| self.cursors.get(id).is_some_and(|slot| slot.cursor.writes_to(ledger));
+        if let Some(id) = self.cursor_ledgers.get(&ledger).copied().filter(writes) {
+            return Some(id);
+        }
+        let id = self.cursors.iter().find(|(_, slot)| slot.cursor.writes_to(ledger)).map(|(&id, _)| id)?;
+        if self.cursors.len() > FEW_CURSORS {
+            if self.cursor_ledgers.len() > 2 * self.cursors.len() {
+                self.cursor_ledgers.clear();
+            }
+            self.cursor_ledgers.insert(ledger, id);
+        }
+        Some(id)
     }
 
     pub(super) fn cursor_ledger_created(

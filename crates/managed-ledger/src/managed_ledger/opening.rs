@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use ledger::LedgerError;
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 use prost::Message;
@@ -17,6 +18,9 @@ use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerIn
 use crate::line::Part;
 use crate::task::{self, Context};
 use crate::unknown::{MANAGED_CURSOR_INFO, MANAGED_LEDGER_INFO};
+
+/// So many cursors are loaded, or ledgers deleted, side by side.
+const AT_ONCE: usize = 32;
 
 /// How to open a managed ledger.
 #[derive(Clone, Debug)]
@@ -217,6 +221,7 @@ impl ManagedLedger {
             confirmed_index: next_index,
             cursors: FewMap::default(),
             last_cursor: 0,
+            cursor_ledgers: OnDemand::default(),
             cache: EntryCache::default(),
             counts: ReadCounts::default(),
             reads: OnDemand::default(),
@@ -256,61 +261,67 @@ impl ManagedLedger {
         Ok(opened)
     }
 
-    /// Each cursor's node gets a new version before it is believed: an owner before us, who may still run and not know that it
-    /// is over, can no longer change it. Its next attempt fences it, and not us.
     async fn load_cursors(&mut self, context: &Context) -> Result<(), OpenError> {
-        let metadata_error = |path: &str, source| OpenError::Metadata { path: path.to_owned(), source };
-        let parent = self.path();
-        let children = context.metadata.children(&parent).await.map_err(|source| metadata_error(&parent, source))?;
-        for child in children {
-            let path = format!("{parent}/{child}");
-            let Some(node) = context.metadata.get(&path).await.map_err(|source| metadata_error(&path, source))? else {
-                continue;
-            };
-            let info = decode_node::<ManagedCursorInfo>(&node.value)
-                .map_err(|source| OpenError::Format { path: path.clone(), source })?;
-            let unknown = MANAGED_CURSOR_INFO.unknown(&node.value);
-            let put = context.metadata.put(&path, node.value, Expected::Version(node.stat.version)).await;
-            let version = match put {
-                Ok(stat) => stat.version,
-                Err(error) if error.is_bad_version() || error.is_not_found() => {
-                    return Err(OpenError::Contended { name: self.name.to_string() });
-                }
-                Err(source) => return Err(metadata_error(&path, source)),
-            };
-            let mut store = Store::new(&info, unknown, version);
-            let acks = match store.in_info {
-                None => acks_of_info(&info, &self.line),
-                Some(ledger) => match replay(context, ledger).await {
-                    Ok(Some((replay, damage))) => {
-                        if let Some(error) = damage {
-                            tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %Chain(&error),
-                                "part of a cursor's ledger is lost: messages that were acknowledged last are repeated, and if the cursor was \
-                                 moved back last, that has to be done again");
-                        }
-                        let (acks, attached) = replay.finish(&self.line);
-                        store.set_attached(attached);
-                        acks
-                    }
-                    // Nothing was ever written there: the node has the position.
-                    Ok(None) => acks_of_info(&info, &self.line),
-                    Err(ReplayError::Gone(error) | ReplayError::Damaged(error)) => {
-                        tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %Chain(&error),
-                            "cursor ledger is unreadable: falling back to the position in the node, messages will be repeated");
-                        acks_of_info(&info, &self.line)
-                    }
-                    Err(ReplayError::Later(source)) => {
-                        return Err(OpenError::Ledger { name: self.name.to_string(), source });
-                    }
-                },
-            };
-            let name = decode_form(&child).map_or_else(|| child.clone(), Cow::into_owned);
-            self.last_cursor += 1;
-            let id = CursorId(self.last_cursor);
-            let cursor = Cursor::new(name, acks, Some(store));
-            self.cursors.insert(id, cursors::Slot::new(cursor, cursors::Phase::Live));
+        let path = self.path();
+        let children = context.metadata.children(&path).await.map_err(|source| OpenError::Metadata { path, source })?;
+        for children in children.chunks(AT_ONCE) {
+            // None is given up half-way: its write might land after that of the next attempt.
+            for loaded in join_all(children.iter().map(|child| self.load_cursor(context, child))).await {
+                let Some(cursor) = loaded? else { continue };
+                self.last_cursor += 1;
+                self.cursors.insert(CursorId(self.last_cursor), cursors::Slot::new(cursor, cursors::Phase::Live));
+            }
         }
         Ok(())
+    }
+
+    /// Its node gets a new version before it is believed: an owner before us, who may still run and not know that it is over, can no
+    /// longer change it. Its next attempt fences it, and not us. `None`: it was deleted meanwhile.
+    async fn load_cursor(&self, context: &Context, child: &str) -> Result<Option<Cursor>, OpenError> {
+        let metadata_error = |path: &str, source| OpenError::Metadata { path: path.to_owned(), source };
+        let path = format!("{}/{child}", self.path());
+        let Some(node) = context.metadata.get(&path).await.map_err(|source| metadata_error(&path, source))? else {
+            return Ok(None);
+        };
+        let info = decode_node::<ManagedCursorInfo>(&node.value)
+            .map_err(|source| OpenError::Format { path: path.clone(), source })?;
+        let unknown = MANAGED_CURSOR_INFO.unknown(&node.value);
+        let put = context.metadata.put(&path, node.value, Expected::Version(node.stat.version)).await;
+        let version = match put {
+            Ok(stat) => stat.version,
+            Err(error) if error.is_bad_version() || error.is_not_found() => {
+                return Err(OpenError::Contended { name: self.name.to_string() });
+            }
+            Err(source) => return Err(metadata_error(&path, source)),
+        };
+        let mut store = Store::new(&info, unknown, version);
+        let acks = match store.in_info {
+            None => acks_of_info(&info, &self.line),
+            Some(ledger) => match replay(context, ledger, &self.line).await {
+                Ok(Some((replay, damage))) => {
+                    if let Some(error) = damage {
+                        tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %Chain(&error),
+                                "part of a cursor's ledger is lost: messages that were acknowledged last are repeated, and if the cursor was \
+                                 moved back last, that has to be done again");
+                    }
+                    let (acks, attached) = replay.finish();
+                    store.set_attached(attached);
+                    acks
+                }
+                // Nothing was ever written there: the node has the position.
+                Ok(None) => acks_of_info(&info, &self.line),
+                Err(ReplayError::Gone(error) | ReplayError::Damaged(error)) => {
+                    tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %Chain(&error),
+                            "cursor ledger is unreadable: falling back to the position in the node, messages will be repeated");
+                    acks_of_info(&info, &self.line)
+                }
+                Err(ReplayError::Later(source)) => {
+                    return Err(OpenError::Ledger { name: self.name.to_string(), source });
+                }
+            },
+        };
+        let name = decode_form(child).map_or_else(|| child.to_owned(), Cow::into_owned);
+        Ok(Some(Cursor::new(name, acks, Some(store))))
     }
 
     /// What is stored of a managed ledger, open or not; `None` if there is none.
@@ -381,8 +392,8 @@ impl ManagedLedger {
             Err(error) if !error.is_not_found() => return Err(metadata_error(error)),
             _ => {}
         }
-        for ledger in info.ledger_info {
-            remove(context, LedgerId(ledger.ledger_id)).await;
+        for ledgers in info.ledger_info.chunks(AT_ONCE) {
+            join_all(ledgers.iter().map(|ledger| remove(context, LedgerId(ledger.ledger_id)))).await;
         }
         Ok(())
     }
@@ -413,7 +424,11 @@ impl From<LedgerError> for ReplayError {
 
 /// Fences a cursor ledger and reads back to its last complete snapshot. Entries that are damaged are left out, and the error of one of
 /// them is returned, too: what they acknowledge then is not acknowledged.
-async fn replay(context: &Context, ledger: LedgerId) -> Result<Option<(Replay, Option<LedgerError>)>, ReplayError> {
+async fn replay<'a>(
+    context: &Context,
+    ledger: LedgerId,
+    line: &'a Line,
+) -> Result<Option<(Replay<'a>, Option<LedgerError>)>, ReplayError> {
     let mut end = context.ledgers.open_recover(ledger).await?.last_confirmed;
     let mut damage = None;
     let last = loop {
@@ -428,8 +443,10 @@ async fn replay(context: &Context, ledger: LedgerId) -> Result<Option<(Replay, O
             read => break read?,
         }
     };
-    let Some(mut replay) = last.first().and_then(|last| Replay::new(end.0, &last.data).ok()) else { return Ok(None) };
-    let mut next = replay.begins_at();
+    let Some(mut replay) = last.first().and_then(|last| Replay::new(end.0, &last.data, line).ok()) else {
+        return Ok(None);
+    };
+    let mut next = replay.begins_at;
     while next < end.0 {
         let read = task::read(context, ledger, EntryId(next), EntryId(end.0 - 1), REPLAY_BYTES).await;
         let entries = match read.map_err(ReplayError::from) {
@@ -442,7 +459,7 @@ async fn replay(context: &Context, ledger: LedgerId) -> Result<Option<(Replay, O
         for entry in &entries {
             // An entry of another version that is not understood holds acknowledgements that are repeated, no more.
             if let Ok(info) = PositionInfo::decode(&entry.data[..]) {
-                replay.add(entry.position.entry.0, info);
+                replay.add(&info);
             }
         }
         next += entries.len().max(1) as i64;
