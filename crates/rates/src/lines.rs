@@ -22,6 +22,8 @@ pub struct Lines<T> {
     held_bytes: usize,
     /// Of all senders, the last to go on.
     last_rest: Duration,
+    /// That one has left, or rests less long by now.
+    is_last_rest_stale: bool,
 }
 
 #[derive(Debug)]
@@ -49,6 +51,7 @@ impl<T> Lines<T> {
             held: 0,
             held_bytes: 0,
             last_rest: Duration::ZERO,
+            is_last_rest_stale: false,
         }
     }
 
@@ -79,6 +82,9 @@ impl<T> Lines<T> {
     /// Puts a sender under these limits instead of those before, or tells it that theirs have changed.
     pub fn set_limits(&mut self, sender: u64, limits: Arc<[Arc<Limit>]>) {
         let is_free = limits.is_empty();
+        let rest =
+            |lines: &FxHashMap<u64, Line<T>>| lines.get(&sender).map_or(Duration::ZERO, |line| line.pace.until());
+        let before = rest(&self.lines);
         match self.lines.get_mut(&sender) {
             None if is_free => {}
             None => _ = self.lines.insert(sender, Line { pace: Pace::new(limits), held: VecDeque::new(), due: None }),
@@ -90,7 +96,13 @@ impl<T> Lines<T> {
                 }
             }
         }
-        self.last_rest = self.lines.values().map(|line| line.pace.until()).max().unwrap_or_default();
+        let after = rest(&self.lines);
+        self.is_last_rest_stale |= after < before && before == self.last_rest;
+        // All senders may be told one after the other, so the others are not looked at each time.
+        self.last_rest = match std::mem::take(&mut self.is_last_rest_stale) {
+            true => self.lines.values().map(|line| line.pace.until()).max().unwrap_or_default(),
+            false => self.last_rest.max(after),
+        };
     }
 
     /// Whether the sender may pass this on now, which is charged then. If not, it is to be given to [`Self::hold`].
@@ -140,7 +152,7 @@ impl<T> Lines<T> {
                 self.due.pop();
                 (line.due, line.held) = (None, VecDeque::new());
                 if line.pace.is_free() {
-                    self.lines.remove(&sender);
+                    self.remove(sender);
                 }
             }
             return Some((sender, item));
@@ -166,6 +178,7 @@ impl<T> Lines<T> {
 
     fn remove(&mut self, sender: u64) -> Option<Line<T>> {
         let line = self.lines.remove(&sender)?;
+        self.is_last_rest_stale |= line.pace.until() == self.last_rest;
         self.held -= line.held.len();
         self.held_bytes -= line.held.iter().map(|held| held.bytes).sum::<usize>();
         Some(line)
@@ -255,6 +268,18 @@ mod tests {
         assert!(send(&mut lines, now, 2, 'h') && !lines.is_empty());
         lines.set_limits(1, limits(0));
         assert!(lines.is_empty());
+    }
+
+    #[test]
+    fn the_rest_of_one_who_has_left_ends_with_the_next_change() {
+        let (mut lines, now) = (Lines::new(0), seconds(0));
+        for sender in [1, 2] {
+            lines.set_limits(sender, limits(1));
+        }
+        assert!(lines.passes(now, 1, 100, 10));
+        lines.forget(1);
+        lines.set_limits(2, limits(2));
+        assert_eq!((lines.rests_until(now), send(&mut lines, now, 2, 'a')), (None, true));
     }
 
     #[test]
