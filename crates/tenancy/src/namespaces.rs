@@ -371,11 +371,13 @@ impl Tenancy {
         if self.tenant(namespace.tenant()).await?.is_none() {
             return Err(not_found("tenant", namespace.tenant()));
         }
-        let there = self.namespaces(namespace.tenant()).await?;
-        if there.iter().any(|name| name == namespace.as_str()) {
+        if self.read::<Policies>(&policies_path(namespace)).await?.is_some() {
             return Err(exists("namespace", namespace.as_str()));
         }
-        check_room("namespaces", self.limits.read().max_namespaces_per_tenant, there.len())?;
+        let limit = self.limits.read().max_namespaces_per_tenant;
+        if limit.is_some() {
+            check_room("namespaces", limit, self.namespaces(namespace.tenant()).await?.len())?;
+        }
         let defaults = self.default_policies();
         let mut policies = policies.unwrap_or_default();
         // With the old form, the cluster is part of the name.
