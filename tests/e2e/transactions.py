@@ -26,7 +26,7 @@ def connect(server):
     return pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
 
 
-def play(java, server, scenario, **properties):
+def play(java, server, scenario, /, **properties):
     options = [f"-D{name}={value}" for name, value in properties.items()]
     return languages.run([java[0], *options, *java[1:]], server, scenario, seconds=3600)
 
@@ -96,7 +96,7 @@ def first_message(java, server, subscriptions):
 
 def costs(java, server, aborted):
     print(f"first message with 200 subscriptions that hold: {first_message(java, server, 200):.2f} s after the start")
-    print(play(java, server, "transaction-times"), end="")
+    print(play(java, server, "transaction-times", server=server.process.pid), end="")
     # Caches and buffers come to their size.
     play(java, server, "abort", count=aborted // 5)
     before = server.rss_mb()
@@ -123,17 +123,20 @@ def frameworks(server):
     client.close()
 
 
-def handover(java, folder, segmented):
+def handover(java, folder, segmented, batched):
     """Topics and coordinators with open transactions go from a broker of ours to the original, and back."""
     from test_java_broker import JavaBroker
 
     def leave(broker, topic):
-        coordinator, sequence = re.search(r"open \((\d+),(\d+)\)", play(java, broker, "leave", topic=topic)).groups()
+        coordinator, sequence = re.search(r"open \((\d+),(\d+)\)", play(java, broker, "leave", topic=topic, company=64)).groups()
         return {"topic": topic, "coordinator": coordinator, "sequence": sequence}
 
     running, original = cluster.Cluster(folder, cluster.zookeeper(folder / "zk"), hosts=[HERE]), JavaBroker(folder / "java")
     original.settings["transactionCoordinatorEnabled"] = "true"
     original.settings["transactionBufferSegmentedSnapshotEnabled"] = str(segmented).lower()
+    for log in ["Log", "PendingAck"]:
+        original.settings[f"transaction{log}BatchedWriteEnabled"] = str(batched).lower()
+        original.settings[f"transaction{log}BatchedWriteMaxDelayInMillis"] = "100"
     try:
         ours = running.broker(transactionCoordinatorEnabled="true")
         left = leave(ours, "there")
@@ -143,6 +146,9 @@ def handover(java, folder, segmented):
         original.process.terminate()
         original.process.wait()
         print(play(java, ours.start(), "take-over", **left), end="")
+        assert ("writing batched records again" in ours.log_text()) == batched
+        open_ones = {name: stats["ongoingTxnSize"] for name, stats in ours.get("/admin/v3/transactions/coordinatorStats").items()}
+        assert set(open_ones.values()) == {0}, open_ones
     finally:
         if original.process:
             original.kill9()
@@ -159,10 +165,11 @@ def main():
     parser.add_argument("--seed", type=int, default=1, help="of exactly-once")
     parser.add_argument("--aborted", type=int, default=1_000_000, help="of costs")
     parser.add_argument("--segmented", action="store_true", help="of handover: the original keeps its snapshots in segments")
+    parser.add_argument("--batched", action="store_true", help="of handover: the original writes several records in one entry")
     options, java = parser.parse_args(), languages.java()
     with tempfile.TemporaryDirectory() as folder:
         if options.what == "handover":
-            return handover(java, pathlib.Path(folder), options.segmented)
+            return handover(java, pathlib.Path(folder), options.segmented, options.batched)
         server = Server(os.path.join(folder, "data")).start()
         try:
             if options.what == "costs":

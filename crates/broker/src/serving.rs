@@ -574,7 +574,10 @@ impl Broker {
         if topic.is_persistent() {
             return self.inner.tenancy.managed_ledger_exists(topic).await;
         }
-        Ok(self.passing_topics(&topic.namespace()).await.contains(topic))
+        let (reply, answer) = oneshot::channel();
+        self.shard_of(topic).post(Command::IsOpen { topic: topic.clone(), reply });
+        // A shard that has stopped has no topics.
+        Ok(answer.await.unwrap_or(false))
     }
 
     /// The open non-persistent topics of a namespace.

@@ -1,18 +1,23 @@
 //! Lists of topics whose names match a pattern, and how they change.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log, is_pending_ack_log};
 use metadata::{Event, Watch};
 use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use regex::{Regex, RegexBuilder};
+use tokio::time::{Instant, timeout_at};
 
 use crate::admin::TopicsMode;
 use crate::serving::Broker;
 
 /// What a compiled pattern may take, in bytes. Patterns come from strangers.
 const MAX_PATTERN_MEMORY: usize = 1 << 20;
+
+/// Changes are gathered for a millisecond for each so many topics that a watcher has: ten times what their hash takes.
+const TOPICS_PER_GATHERING_MS: usize = 1000;
 
 /// A regular expression for the whole of `tenant/namespace/topic`: without domain, and without the index of a partition.
 #[derive(Clone, Debug)]
@@ -72,36 +77,57 @@ impl TopicWatcher {
     }
 
     /// Full names, sorted.
-    pub fn topics(&self) -> Vec<String> {
-        self.topics.iter().cloned().collect()
+    pub fn topics(&self) -> impl Iterator<Item = &str> {
+        self.topics.iter().map(String::as_str)
     }
 
     /// Resolves when something has changed; `None` when the broker stops. A change is only lost when the future is dropped.
+    ///
+    /// Who tells of a change goes through all topics for their hash, so the more they are, the longer changes are gathered.
     pub async fn changed(&mut self) -> Option<TopicListChange> {
-        loop {
-            let mut change = TopicListChange::default();
-            match self.watch.next().await? {
-                Event::Created { path } => {
-                    let topic = self.topic_of(&path).map(|topic| topic.to_string());
-                    change.new.extend(topic.filter(|topic| self.topics.insert(topic.clone())));
-                }
-                Event::Deleted { path } => {
-                    let topic = self.topic_of(&path).map(|topic| topic.to_string());
-                    change.deleted.extend(topic.filter(|topic| self.topics.remove(topic)));
-                }
-                Event::Modified { .. } | Event::ChildrenChanged { .. } => {}
-                Event::Resync => match self.broker.stored_matching(&self.namespace, &self.pattern).await {
-                    Ok(now) => {
-                        change.new = now.difference(&self.topics).cloned().collect();
-                        change.deleted = self.topics.difference(&now).cloned().collect();
-                        self.topics = now;
-                    }
-                    Err(error) => tracing::warn!(%error, "cannot list topics again: watchers may miss some"),
-                },
+        let mut flipped = BTreeSet::new();
+        while flipped.is_empty() {
+            let first = self.watch.next().await?;
+            self.take(first, &mut flipped).await;
+            let gathering = Duration::from_millis((self.topics.len() / TOPICS_PER_GATHERING_MS) as u64);
+            if flipped.is_empty() || gathering.is_zero() {
+                continue;
             }
-            if change != TopicListChange::default() {
-                return Some(change);
+            let until = Instant::now() + gathering;
+            while Instant::now() < until
+                && let Ok(Some(event)) = timeout_at(until, self.watch.next()).await
+            {
+                self.take(event, &mut flipped).await;
             }
+        }
+        let (new, deleted) = flipped.into_iter().partition(|topic| self.topics.contains(topic));
+        Some(TopicListChange { new, deleted })
+    }
+
+    /// `flipped`: the topics that are there and were not, or the other way round.
+    async fn take(&mut self, event: Event, flipped: &mut BTreeSet<String>) {
+        let flip = |topic: String| {
+            if !flipped.remove(&topic) {
+                flipped.insert(topic);
+            }
+        };
+        match event {
+            Event::Created { path } => {
+                let topic = self.topic_of(&path).map(|topic| topic.to_string());
+                topic.filter(|topic| self.topics.insert(topic.clone())).into_iter().for_each(flip);
+            }
+            Event::Deleted { path } => {
+                let topic = self.topic_of(&path).map(|topic| topic.to_string());
+                topic.filter(|topic| self.topics.remove(topic)).into_iter().for_each(flip);
+            }
+            Event::Modified { .. } | Event::ChildrenChanged { .. } => {}
+            Event::Resync => match self.broker.stored_matching(&self.namespace, &self.pattern).await {
+                Ok(now) => {
+                    now.symmetric_difference(&self.topics).cloned().for_each(flip);
+                    self.topics = now;
+                }
+                Err(error) => tracing::warn!(%error, "cannot list topics again: watchers may miss some"),
+            },
         }
     }
 

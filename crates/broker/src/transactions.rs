@@ -5,6 +5,7 @@ mod coordinating;
 mod given_out;
 mod looking;
 mod record_log;
+mod recovering;
 mod telling;
 
 use std::collections::{HashMap, HashSet};

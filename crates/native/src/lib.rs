@@ -8,6 +8,7 @@
 
 mod admission;
 mod arrival;
+mod aside;
 mod budget;
 mod close_reason;
 mod connection;
@@ -94,6 +95,7 @@ struct Shared {
     /// `maxConcurrentLookupRequest`
     lookups: Arc<Semaphore>,
     listings: Listings,
+    aside: aside::Aside,
     /// By shard.
     loads: Box<[Mutex<Load>]>,
     turnstiles: Box<[Turnstile]>,
@@ -118,6 +120,7 @@ impl Shared {
             counters: NativeCounters::default(),
             lookups: Arc::new(Semaphore::new(settings.max_concurrent_lookups.min(Semaphore::MAX_PERMITS))),
             listings: Listings::default(),
+            aside: aside::Aside::new(),
             loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
             turnstiles: (0..broker.shards()).map(|_| Turnstile::new()).collect(),
             stopping: AtomicBool::new(false),

@@ -281,7 +281,7 @@ pub(super) fn watching(request_id: u64, watcher_id: u64, known_hash: Option<&str
 }
 
 /// `topics`: all that match now.
-pub(super) fn topics_changed(watcher_id: u64, change: TopicListChange, topics: &[String]) -> Command {
+pub(super) fn topics_changed(watcher_id: u64, change: TopicListChange, topics: &[&str]) -> Command {
     Command::WatchTopicUpdate(proto::CommandWatchTopicUpdate {
         watcher_id,
         new_topics: change.new,

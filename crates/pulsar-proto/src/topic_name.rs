@@ -15,7 +15,7 @@ pub enum Domain {
 /// A full topic name: `persistent://tenant/namespace/name`, or with a cluster before the namespace (the old form, "v1").
 ///
 /// Cheap to clone; equal and ordered by its text.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TopicName {
     /// First, so that comparing compares the text; the offsets follow from it.
     full: Arc<str>,
@@ -266,6 +266,19 @@ impl TopicName {
     /// `domain/namespace/encoded name`, as in REST paths and `lookup` URLs.
     pub fn rest_path(&self) -> String {
         format!("{}/{}/{}", self.domain(), self.namespace_str(), self.encoded_local_name().replace('+', "%20"))
+    }
+}
+
+/// It compares and hashes as its text does.
+impl std::borrow::Borrow<str> for TopicName {
+    fn borrow(&self) -> &str {
+        &self.full
+    }
+}
+
+impl std::hash::Hash for TopicName {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        self.full.hash(state);
     }
 }
 

@@ -26,6 +26,7 @@ pub use self::consuming::{
 };
 pub use self::mailbox::{
     Command, CompactionStatus, EntryChoice, Grant, Mailbox, PropertyChanges, Reply, SubscriptionRequest, TopicRequest,
+    Unacked,
 };
 pub use self::moves::{Move, MoveEnd, Moved, Moving};
 pub use self::outbound::{Comeback, OutboundBudget, Outbox, Outgoing, OutgoingMessage, unpinned};

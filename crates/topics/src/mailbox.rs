@@ -83,6 +83,10 @@ pub enum Command {
         namespace: NamespaceName,
         reply: oneshot::Sender<Vec<TopicName>>,
     },
+    IsOpen {
+        topic: TopicName,
+        reply: oneshot::Sender<bool>,
+    },
     /// Their keys.
     OpenTopics {
         reply: oneshot::Sender<Vec<u64>>,
@@ -289,6 +293,11 @@ pub enum SubscriptionRequest {
         n: u64,
         reply: Reply<Option<Entry>>,
     },
+    /// The next entries at or behind `from` that are not acknowledged in whole; none at the end.
+    Unacked {
+        from: Position,
+        reply: Reply<Vec<Unacked>>,
+    },
     Scan {
         from: Position,
         max_entries: u64,
@@ -323,6 +332,14 @@ pub enum SubscriptionRequest {
     },
 }
 
+/// An entry of a backlog.
+#[derive(Debug)]
+pub struct Unacked {
+    pub entry: Entry,
+    /// Of a batch that is acknowledged in part: a bit for each message that is left.
+    pub remaining: Option<Vec<i64>>,
+}
+
 impl SubscriptionRequest {
     pub fn refuse(self, error: BrokerError) {
         match self {
@@ -334,6 +351,7 @@ impl SubscriptionRequest {
             | SubscriptionRequest::SetProperties { reply, .. }
             | SubscriptionRequest::Expire { reply, .. } => drop(reply.send(Err(error))),
             SubscriptionRequest::Peek { reply, .. } => drop(reply.send(Err(error))),
+            SubscriptionRequest::Unacked { reply, .. } => drop(reply.send(Err(error))),
             SubscriptionRequest::PendingAcks { reply } => drop(reply.send(Err(error))),
             SubscriptionRequest::PendingAckLog { reply } => drop(reply.send(Err(error))),
             SubscriptionRequest::MessageState { reply, .. } => drop(reply.send(Err(error))),

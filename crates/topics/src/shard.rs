@@ -7,9 +7,10 @@
 mod rounds;
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::hash::Hash;
+use std::ops::Bound;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ use managed_ledger::{
     TaskResult, quorums_of_policy,
 };
 use policies::Effective;
-use pulsar_proto::{NamespaceName, TopicName, TxnId};
-use rustc_hash::FxHashMap;
+use pulsar_proto::{Domain, NamespaceName, TopicName, TxnId};
+use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 use self::rounds::{Rounds, Visit};
@@ -149,6 +150,24 @@ enum Slot {
     Deleting,
 }
 
+fn beginning_with(
+    names: &mut BTreeMap<TopicName, Slot>,
+    text: String,
+) -> impl Iterator<Item = (&TopicName, &mut Slot)> {
+    let from = names.range_mut::<str, _>((Bound::Included(text.as_str()), Bound::Unbounded));
+    from.take_while(move |(name, _)| name.as_str().starts_with(&text))
+}
+
+fn of_namespace<'a>(
+    names: &'a mut BTreeMap<TopicName, Slot>,
+    domain: Domain,
+    namespace: &'a NamespaceName,
+) -> impl Iterator<Item = (&'a TopicName, &'a mut Slot)> {
+    // Names with a cluster in them may begin alike.
+    beginning_with(names, format!("{}://{}/", domain.as_str(), namespace.as_str()))
+        .filter(|(name, _)| name.namespace_str() == namespace.as_str())
+}
+
 /// What the shard still does.
 enum Service {
     Full,
@@ -213,6 +232,9 @@ struct FailedOpening {
 /// So many topics that cannot be opened are remembered.
 const MAX_FAILED: usize = 10_000;
 
+/// Topics that waited for a connection go on while fewer of them wait for what they read.
+const RESUMED_READS: usize = 8;
+
 struct Shard<G> {
     ground: G,
     env: Env,
@@ -222,7 +244,8 @@ struct Shard<G> {
     rounds: Rounds,
     /// Adds that go to one bookie together, so that they share a commit.
     adds: Adds,
-    names: FxHashMap<TopicName, Slot>,
+    /// In order, so that those of a namespace, and the partitions of a topic, lie together.
+    names: BTreeMap<TopicName, Slot>,
     /// Topics that could not be opened, and are not tried again at once: whoever asks learns why.
     failed: FxHashMap<TopicName, FailedOpening>,
     /// Openings that wait because enough are under way.
@@ -232,6 +255,8 @@ struct Shard<G> {
     next_key: u64,
     /// Topics with something to dispatch.
     dirty: Vec<u64>,
+    /// Topics that were resumed one by one and wait for a read. Not beyond the next tick: bookies may hang.
+    resumed_reading: FxHashSet<u64>,
     /// Topics whose caches hold something.
     caching: Vec<u64>,
     /// Where the windows of the caches were when those were last looked at.
@@ -283,12 +308,13 @@ impl<G: Ground> Shard<G> {
             max_unused_topics,
             arrivals: Rc::default(),
             topics: FxHashMap::default(),
-            names: FxHashMap::default(),
+            names: BTreeMap::new(),
             failed: FxHashMap::default(),
             queued: VecDeque::new(),
             loading: 0,
             next_key: 0,
             dirty: Vec::new(),
+            resumed_reading: FxHashSet::default(),
             caching: Vec::new(),
             swept: 0,
             effects: Effects::new(),
@@ -370,7 +396,6 @@ impl<G: Ground> Shard<G> {
             self.go_round(work, now);
             self.finish_turn(now);
             shrink(&mut self.topics);
-            shrink(&mut self.names);
             shrink(&mut self.failed);
             match &mut self.service {
                 Service::Full => {}
@@ -435,9 +460,11 @@ impl<G: Ground> Shard<G> {
                 }
             },
             Command::Passing { namespace, reply } => {
-                let is_one = |name: &&TopicName| !name.is_persistent() && name.namespace() == namespace;
-                drop(reply.send(self.names.keys().filter(is_one).cloned().collect()));
+                let found = of_namespace(&mut self.names, Domain::NonPersistent, &namespace);
+                drop(reply.send(found.map(|(name, _)| name.clone()).collect()));
             }
+            // Who asked may have given up.
+            Command::IsOpen { topic, reply } => _ = reply.send(self.names.contains_key(&topic)),
             Command::OpenTopics { reply } => {
                 // Names lie far closer together than topics do.
                 let key = |slot: &Slot| if let Slot::Open(key) = slot { Some(*key) } else { None };
@@ -452,16 +479,12 @@ impl<G: Ground> Shard<G> {
             Command::Moving { topics, end } => self.announce_move(&topics, &end),
             Command::Policies { name, namespace, policies } => self.new_policies(&name, &namespace, &policies, now),
             Command::TopicPolicies { topic, policies } => {
-                let is_one = |(name, slot): (&TopicName, &Slot)| match slot {
-                    Slot::Open(key)
-                        if name.as_str().starts_with(topic.as_str()) && name.partitioned_topic() == topic =>
-                    {
-                        Some(*key)
-                    }
+                let is_one = |(name, slot): (&TopicName, &mut Slot)| match slot {
+                    Slot::Open(key) if name.partitioned_topic() == topic => Some(*key),
                     // One that is being opened asks when it is open.
                     Slot::Open(_) | Slot::Loading(_) | Slot::Deleting => None,
                 };
-                let open: Vec<u64> = self.names.iter().filter_map(is_one).collect();
+                let open: Vec<u64> = beginning_with(&mut self.names, topic.to_string()).filter_map(is_one).collect();
                 open.into_iter().for_each(|key| self.put_in_force(key, &policies, now));
             }
             Command::Settings(config, limits) => {
@@ -504,13 +527,15 @@ impl<G: Ground> Shard<G> {
 
     fn new_policies(&mut self, name: &NamespaceName, namespace: &Arc<Namespace>, policies: &InForce, now: Now) {
         let mut open = Vec::new();
-        for (_, slot) in self.names.iter_mut().filter(|(topic, _)| topic.namespace() == *name) {
-            match slot {
-                Slot::Open(key) => open.push(*key),
-                Slot::Loading(waiting) => {
-                    waiting.iter_mut().for_each(|(grant, _)| grant.namespace = namespace.clone());
+        for domain in [Domain::Persistent, Domain::NonPersistent] {
+            for (_, slot) in of_namespace(&mut self.names, domain, name) {
+                match slot {
+                    Slot::Open(key) => open.push(*key),
+                    Slot::Loading(waiting) => {
+                        waiting.iter_mut().for_each(|(grant, _)| grant.namespace = namespace.clone());
+                    }
+                    Slot::Deleting => {}
                 }
-                Slot::Deleting => {}
             }
         }
         open.into_iter().for_each(|key| self.put_in_force(key, policies, now));
@@ -798,12 +823,14 @@ impl<G: Ground> Shard<G> {
     }
 
     fn finish_turn(&mut self, now: Now) {
-        while !self.dirty.is_empty() {
-            for key in std::mem::take(&mut self.dirty) {
-                self.with(key, now, |topic, turn| {
-                    topic.listed = false;
-                    topic.dispatch(turn);
-                });
+        self.dispatch(now);
+        while self.resumed_reading.len() < RESUMED_READS
+            && let Some(key) = self.out.next_resumed()
+        {
+            self.mark_dirty(key);
+            self.dispatch(now);
+            if self.topics.get(&key).is_some_and(|topic| topic.is_reading()) {
+                self.resumed_reading.insert(key);
             }
         }
         self.adds.send();
@@ -811,8 +838,20 @@ impl<G: Ground> Shard<G> {
             self.mark_dirty(topic);
         }
         self.sweep_caches();
-        if !self.dirty.is_empty() || self.rounds.is_under_way() {
+        let may_resume = self.out.is_resuming() && self.resumed_reading.len() < RESUMED_READS;
+        if !self.dirty.is_empty() || self.rounds.is_under_way() || may_resume {
             self.arrivals.notify.notify_one();
+        }
+    }
+
+    fn dispatch(&mut self, now: Now) {
+        while !self.dirty.is_empty() {
+            for key in std::mem::take(&mut self.dirty) {
+                self.with(key, now, |topic, turn| {
+                    topic.listed = false;
+                    topic.dispatch(turn);
+                });
+            }
         }
     }
 
@@ -825,6 +864,7 @@ impl<G: Ground> Shard<G> {
     fn tick(&mut self, now: Now) {
         // Nobody tells when a little has become free, and for a small message that is enough.
         self.retry_starved();
+        self.resumed_reading.clear();
         if self.window.ended(now.monotonic_ms, self.env.config.stats_window.as_millis() as u64).is_some() {
             self.env.publishes.roll();
         }
@@ -839,6 +879,7 @@ impl<G: Ground> Shard<G> {
     fn arrived(&mut self, arrival: Arrival, now: Now) {
         match arrival {
             Arrival::Finished { topic, result } => {
+                self.resumed_reading.remove(&topic);
                 self.with(topic, now, |topic, turn| topic.on_event(Event::Finished(result), turn));
             }
             Arrival::Opened { key, name, grant, result } => {
@@ -846,7 +887,10 @@ impl<G: Ground> Shard<G> {
                 self.opened(key, name, grant, result, now);
                 self.load_queued(now);
             }
-            Arrival::Chore { topic, done } => self.with(topic, now, |topic, turn| topic.chore_done(done, turn)),
+            Arrival::Chore { topic, done } => {
+                self.resumed_reading.remove(&topic);
+                self.with(topic, now, |topic, turn| topic.chore_done(done, turn));
+            }
             Arrival::AckLog { topic, subscription, news } => {
                 self.with(topic, now, |topic, turn| topic.ack_log_news(&subscription, news, turn));
             }

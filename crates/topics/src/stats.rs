@@ -521,17 +521,27 @@ impl TopicStats {
         if self.deduplication_status.is_empty() {
             self.deduplication_status.clone_from(&other.deduplication_status);
         }
-        for publisher in &other.publishers {
-            match self.publishers.iter_mut().find(|one| one.producer_name == publisher.producer_name) {
-                Some(one) => one.add(publisher),
-                None => self.publishers.push(publisher.clone()),
-            }
-        }
+        add_by_name(&mut self.publishers, &other.publishers, |one| &one.producer_name, PublisherStats::add);
         for (name, stats) in &other.subscriptions {
             match self.subscriptions.get_mut(name) {
                 Some(subscription) => subscription.add(stats),
                 None => _ = self.subscriptions.insert(name.clone(), stats.clone()),
             }
+        }
+    }
+}
+
+/// Each of `more` is added to the first of its name in `sum`, or becomes that.
+fn add_by_name<T: Clone, N: Clone + Ord>(sum: &mut Vec<T>, more: &[T], name: fn(&T) -> &N, add: fn(&mut T, &T)) {
+    let mut places = BTreeMap::new();
+    for (place, one) in sum.iter().enumerate() {
+        places.entry(name(one).clone()).or_insert(place);
+    }
+    for one in more {
+        let place = *places.entry(name(one).clone()).or_insert(sum.len());
+        match sum.get_mut(place) {
+            Some(first) => add(first, one),
+            None => sum.push(one.clone()),
         }
     }
 }
@@ -573,12 +583,7 @@ impl SubscriptionStats {
         if self.sub_type == "None" {
             self.sub_type.clone_from(&other.sub_type);
         }
-        for consumer in &other.consumers {
-            match self.consumers.iter_mut().find(|one| one.consumer_name == consumer.consumer_name) {
-                Some(one) => one.add(consumer),
-                None => self.consumers.push(consumer.clone()),
-            }
-        }
+        add_by_name(&mut self.consumers, &other.consumers, |one| &one.consumer_name, ConsumerStats::add);
     }
 }
 

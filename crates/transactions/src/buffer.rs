@@ -229,10 +229,14 @@ impl Buffer {
         self.open.iter().map(|(id, first)| (*id, *first))
     }
 
-    /// The log will be read from further back: only what is not in it stays.
-    pub fn read_again(&mut self) {
-        let (ending, over_below) = (std::mem::take(&mut self.ending), std::mem::take(&mut self.over_below));
-        *self = Buffer { ending, over_below, ..Buffer::default() };
+    /// One that is to read the log from further back.
+    pub fn to_read_again(&self) -> Buffer {
+        Buffer { over_below: self.over_below.clone(), ..Buffer::default() }
+    }
+
+    /// Takes the place of one that has read up to the same entry, with what that knows and the log does not say.
+    pub fn take_over(&mut self, former: Buffer) {
+        (self.ending, self.over_below, self.is_tidy) = (former.ending, former.over_below, false);
     }
 
     /// For a snapshot: the aborted ones, each with a place in the log up to which it may matter.

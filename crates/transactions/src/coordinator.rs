@@ -311,6 +311,32 @@ impl Coordinator {
         Vec::new()
     }
 
+    /// Records that can take the place of all that were replayed, at the end of the log. Behind those, any first few of them change nothing.
+    pub fn restate(&self) -> Vec<Record> {
+        let mut records = Vec::new();
+        for (sequence, Transaction { owner, opened_ms, ttl_ms, participants, state, .. }) in &self.transactions {
+            let begin = Step::Begin { opened_ms: *opened_ms, ttl_ms: *ttl_ms, owner: owner.clone() };
+            let joins = participants.iter().cloned().map(|participant| match participant {
+                Participant::Topic(topic) => Step::JoinTopics(vec![topic]),
+                Participant::Subscription { topic, name } => Step::JoinSubscriptions(vec![(topic, name)]),
+            });
+            let decision = match state {
+                State::Open => None,
+                State::Deciding(outcome) => Some(Step::Move { from: Status::Open, to: deciding(*outcome) }),
+                State::Beginning | State::Telling { .. } | State::Over(_) => unreachable!("no replay leads there"),
+            };
+            // The last record of a log tells the newest id.
+            let record = |what| Record {
+                id: TxnId::new(self.id, *sequence),
+                written_ms: *opened_ms,
+                newest: self.next - 1,
+                what,
+            };
+            records.extend([begin].into_iter().chain(joins).chain(decision).map(record));
+        }
+        records
+    }
+
     /// The log is read. What was decided is told again: nobody knows who heard it.
     pub fn recovered(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         let mut decided = Vec::new();

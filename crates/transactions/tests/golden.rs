@@ -57,6 +57,9 @@ fn the_log_of_a_coordinator() {
                81d095ffbc3158ad02";
     assert_eq!(to_hex(&transaction_log::write_several(&several)), hex);
     assert_eq!(transaction_log::read(&from_hex(hex)).unwrap(), several);
+    let many: Vec<_> = several.iter().cycle().take(130).cloned().collect();
+    let needed: Vec<_> = transaction_log::needed(many, &[i64::MIN, 0b1]).collect();
+    assert_eq!(needed, [several[1].clone(), several[0].clone()], "numbers 63 and 64");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use transactions::formats::snapshots::{SNAPSHOT_SCHEMA, SNAPSHOTS, write_snapsho
 use crate::serving::Broker;
 
 /// So many topics are remembered; the snapshot of one that is forgotten is written again.
-const MAX_ANNOUNCED: usize = 10_000;
+const MAX_ANNOUNCED: usize = 200_000;
 
 impl Broker {
     /// To be called before a producer with transactions is let in. It always writes: the topic may have been deleted since the last

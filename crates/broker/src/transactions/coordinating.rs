@@ -3,9 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broker_types::{BrokerError, BrokerErrorKind};
-use ledger::Chain;
-use managed_ledger::Position;
+use broker_types::BrokerError;
 use pulsar_proto::TopicName;
 use pulsar_proto::transaction::TxnId;
 use tokio::sync::{mpsc, oneshot};
@@ -14,7 +12,8 @@ use transactions::Coordinator;
 use transactions::coordinator::{Effect, Event, Participant, Refusal, Request, RequestId, Status, Step};
 use transactions::formats::transaction_log;
 
-use super::record_log::{Found, RecordLog};
+use super::record_log::{RecordLog, place_of, position_of};
+use super::recovering::recover;
 use super::{ActiveTransaction, CoordinatorStats, log_of};
 use crate::serving::{Broker, Creation};
 
@@ -51,8 +50,6 @@ pub(super) struct Coordinating {
     /// Below that ids may be given out.
     reserved: u64,
     is_reserving: bool,
-    /// When records that are held back are written at the latest.
-    flush_ms: Option<u64>,
     recovered_ms: (u64, u64),
 }
 
@@ -60,38 +57,7 @@ impl Coordinating {
     /// Reads the log.
     pub(super) async fn begin(broker: &Broker, id: u64, max_active: Option<usize>) -> Result<Self, BrokerError> {
         let (topic, began_ms) = (log_of(id), unix_ms());
-        let Found { log, needed, last } = RecordLog::open(broker, &topic, transaction_log::CURSOR).await?;
-        let read = |entry: &[u8], at: &str| {
-            transaction_log::read(entry).map_err(|error| {
-                let message = format!("cannot understand record {at} of {topic}: {}", Chain(&error));
-                BrokerError::new(BrokerErrorKind::Metadata, message)
-            })
-        };
-        let newest = match &last {
-            Some(entry) => read(entry, "at the end")?.iter().map(|record| record.newest).max(),
-            None => {
-                let properties = broker.ask_topic(&topic, Creation::Never, |reply| TopicRequest::Properties { reply });
-                let properties = properties.await?;
-                properties.get(transaction_log::NEWEST_PROPERTY).and_then(|newest| newest.parse().ok())
-            }
-        };
-        let mut core = Coordinator::new(id, max_active, newest);
-        let mut forgotten: Vec<Position> = Vec::new();
-        for (position, entry) in &needed {
-            let at = transactions::Position::new(position.ledger.0, position.entry.0);
-            let records = read(entry, &position.to_string())?;
-            if records.len() > 1 {
-                // Entries are forgotten whole: a part of one transaction would go with another.
-                let message = format!(
-                    "entry {position} of {topic} holds several records (transactionLogBatchedWriteEnabled): let the broker that \
-                     wrote it end its transactions first"
-                );
-                return Err(BrokerError::new(BrokerErrorKind::Metadata, message));
-            }
-            for record in records {
-                forgotten.extend(core.replay(record, at).into_iter().map(position_of));
-            }
-        }
+        let (log, mut core, forgotten) = recover(broker, id, max_active).await?;
         let reserved = core.newest().map_or(0, |newest| newest + 1) + RESERVED;
         reserve(broker, &topic, reserved).await?;
         broker.inner().coordinators.given_out.lock().note(id, core.newest());
@@ -113,7 +79,6 @@ impl Coordinating {
             topic,
             reserved,
             is_reserving: false,
-            flush_ms: None,
             recovered_ms: (began_ms, unix_ms()),
         })
     }
@@ -127,7 +92,7 @@ impl Coordinating {
         let mut alarm_ms = None;
         while self.core.newest().is_none_or(|newest| newest < self.reserved) {
             self.reserve_more(&tell);
-            let next_ms = self.core.next_time_ms().into_iter().chain(self.flush_ms).min();
+            let next_ms = self.core.next_time_ms().into_iter().chain(self.log.flush_ms()).min();
             if let Some(due_ms) = next_ms.filter(|due_ms| alarm_ms.is_none_or(|set_ms| *due_ms < set_ms)) {
                 alarm_ms = Some(due_ms);
                 // The wall clock may jump.
@@ -137,7 +102,7 @@ impl Coordinating {
             // No order matters. None of them loses anything when it is dropped.
             let event = tokio::select! {
                 written = self.log.next() => match written {
-                    Ok(position) => Event::Written(transactions::Position::new(position.ledger.0, position.entry.0)),
+                    Ok(position) => Event::Written(place_of(position)),
                     Err(error) => {
                         tracing::info!(coordinator = self.id, %error, "coordinator of transactions ends: it begins anew when somebody asks for it");
                         break;
@@ -158,7 +123,7 @@ impl Coordinating {
                 () = alarm.as_mut(), if alarm_ms.is_some() => {
                     // Compared with the time that was asked for: the wall clock may have been set back since.
                     let rung_ms = alarm_ms.take();
-                    if self.flush_ms.take_if(|due_ms| Some(*due_ms) <= rung_ms).is_some() {
+                    if self.log.flush_ms().is_some_and(|due_ms| Some(due_ms) <= rung_ms) {
                         self.log.flush();
                     }
                     Event::TimePasses
@@ -226,13 +191,9 @@ impl Coordinating {
         for effect in self.effects.drain(..) {
             match effect {
                 Effect::Write(record) if is_last(&record.what) => {
-                    self.log.write_later(transaction_log::write(&record));
-                    self.flush_ms.get_or_insert(record.written_ms + LAST_RECORD_MS);
+                    self.log.write_later(transaction_log::write(&record), record.written_ms + LAST_RECORD_MS);
                 }
-                Effect::Write(record) => {
-                    self.log.write(transaction_log::write(&record));
-                    self.flush_ms = None;
-                }
+                Effect::Write(record) => self.log.write(transaction_log::write(&record)),
                 Effect::Forget(records) => self.log.forget(records.into_iter().map(position_of)),
                 Effect::Answer { request, result } => {
                     self.broker.inner().coordinators.given_out.lock().note(self.id, self.core.newest());
@@ -260,10 +221,6 @@ fn is_last(step: &Step) -> bool {
 async fn reserve(broker: &Broker, log: &TopicName, reserved: u64) -> Result<(), BrokerError> {
     let changes = vec![(transaction_log::NEWEST_PROPERTY.to_owned(), Some(reserved.to_string()))];
     broker.ask_topic(log, Creation::Never, |reply| TopicRequest::ChangeProperties { changes, reply }).await
-}
-
-fn position_of(position: transactions::Position) -> Position {
-    Position::new(position.ledger, position.entry)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the shell reads the clock for its core")]

@@ -10,7 +10,7 @@ use pulsar_proto::TopicName;
 use topics::{
     AccessMode, Ack, AckId, AckIds, AckRequest, ConsumerHandle, EntryChoice, InitialPosition, NewConsumer, NewProducer,
     Outbox, Outgoing, Peer, ProducerHandle, ProducerOutcome, Publish, SubscriptionRequest, SubscriptionType,
-    TopicRequest,
+    TopicRequest, Unacked,
 };
 
 use crate::serving::{Broker, Creation};
@@ -24,13 +24,15 @@ pub(super) struct RecordLog {
     written: u64,
     /// They go with the next record that somebody waits for.
     held_back: Vec<Vec<u8>>,
+    /// Or at that Unix time.
+    flush_ms: Option<u64>,
 }
 
 /// What somebody who begins has to know.
 pub(super) struct Found {
     pub(super) log: RecordLog,
     /// Oldest first.
-    pub(super) needed: Vec<(Position, Bytes)>,
+    pub(super) needed: Vec<Unacked>,
     /// Also if it is not needed.
     pub(super) last: Option<Bytes>,
 }
@@ -47,18 +49,27 @@ impl RecordLog {
             ProducerOutcome::Created(producer, _) => producer,
             ProducerOutcome::NameTaken { error, .. } => return Err(error),
         };
-        let log = RecordLog { producer, consumer, outbox, arrived: VecDeque::new(), written: 0, held_back: Vec::new() };
-        let mut needed = Vec::new();
+        let log = RecordLog {
+            producer,
+            consumer,
+            outbox,
+            arrived: VecDeque::new(),
+            written: 0,
+            held_back: Vec::new(),
+            flush_ms: None,
+        };
+        let mut needed: Vec<Unacked> = Vec::new();
         loop {
-            let n = needed.len() as u64 + 1;
+            let from = needed.last().map_or(Position::EARLIEST, |last| last.entry.position.next_entry());
             let ask = |reply| TopicRequest::Subscription {
                 name: cursor.to_owned(),
-                request: SubscriptionRequest::Peek { n, reply },
+                request: SubscriptionRequest::Unacked { from, reply },
             };
-            match broker.ask_topic(topic, Creation::Never, ask).await? {
-                Some(entry) => needed.push((entry.position, entry.payload())),
-                None => break,
+            let next = broker.ask_topic(topic, Creation::Never, ask).await?;
+            if next.is_empty() {
+                break;
             }
+            needed.extend(next);
         }
         let ask = |reply| TopicRequest::Entry { which: EntryChoice::NthFromEnd(1), reply };
         let last = broker.ask_topic(topic, Creation::Never, ask).await?;
@@ -71,12 +82,19 @@ impl RecordLog {
         self.send(record);
     }
 
-    /// The same with the next [`Self::write`] or [`Self::flush`].
-    pub(super) fn write_later(&mut self, record: Vec<u8>) {
+    /// The same with the next [`Self::write`] or [`Self::flush`], which is due at that Unix time.
+    pub(super) fn write_later(&mut self, record: Vec<u8>, due_ms: u64) {
         self.held_back.push(record);
+        self.flush_ms.get_or_insert(due_ms);
+    }
+
+    /// When a flush is due.
+    pub(super) fn flush_ms(&self) -> Option<u64> {
+        self.flush_ms
     }
 
     pub(super) fn flush(&mut self) {
+        self.flush_ms = None;
         for record in std::mem::take(&mut self.held_back) {
             self.send(record);
         }
@@ -127,6 +145,14 @@ impl RecordLog {
         let ids = records.into_iter().map(|position| AckId { position, ack_set: None }).collect();
         self.consumer.ack(AckRequest { ack: Ack::Individual(AckIds::Many(ids)), request_id: None });
     }
+}
+
+pub(super) fn place_of(position: Position) -> transactions::Position {
+    transactions::Position::new(position.ledger.0, position.entry.0)
+}
+
+pub(super) fn position_of(place: transactions::Position) -> Position {
+    Position::new(place.ledger, place.entry)
 }
 
 fn reader(topic: &TopicName, cursor: &str, outbox: &Arc<Outbox>) -> NewConsumer {

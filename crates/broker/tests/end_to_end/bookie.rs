@@ -22,6 +22,10 @@ pub(crate) struct MemoryBookie {
     pub(crate) unanswered: Mutex<Option<Vec<Asked>>>,
     /// Reads that met a damaged entry.
     pub(crate) damage_met: AtomicU32,
+    /// Reads of this ledger wait.
+    pub(crate) slow: tokio::sync::watch::Sender<Option<LedgerId>>,
+    /// All that were answered.
+    pub(crate) reads: AtomicU32,
 }
 
 impl MemoryBookie {
@@ -70,6 +74,8 @@ impl BookieAccess for MemoryBookie {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
+        self.slow.subscribe().wait_for(|slow| *slow != Some(ledger)).await.unwrap();
+        self.reads.fetch_add(1, Ordering::SeqCst);
         let stored = self.state.lock();
         let mut entries: Vec<Bytes> = Vec::new();
         let mut bytes = 0;

@@ -11,6 +11,7 @@ mod delayed;
 mod failover;
 mod idleness;
 mod key_shared;
+mod many;
 mod non_persistent;
 mod partitioned;
 mod pending_acks;

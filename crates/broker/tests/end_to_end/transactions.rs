@@ -2,16 +2,21 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broker::door::{
-    Broker, CompactionStatus, ConsumerHandle, CoordinatorError, CoordinatorRequest, Outcome, Outgoing, Participant,
-    ProducerHandle, Publish, Refusal, SubscriptionType, TransactionOwner, TxnId,
+    Broker, CompactionStatus, ConsumerHandle, CoordinatorError, CoordinatorRequest, InitialPosition, Outcome, Outgoing,
+    Participant, ProducerHandle, Publish, Refusal, SubscriptionType, TransactionOwner, TxnId,
 };
 use broker::{BrokerConfig, BrokerErrorKind, TransactionsConfig};
+use bytes::Bytes;
 use managed_ledger::ManagedLedger;
+use metadata::{Expected, MetadataStore};
 use pulsar_proto::proto::MessageMetadata;
 use pulsar_proto::transaction::marker;
+use transactions::coordinator::{Record, Step};
+use transactions::formats::transaction_log;
 
 use crate::TOPIC;
 use crate::world::{Client, World, ack, eventually, publish, publish_with, text, topic};
@@ -128,6 +133,45 @@ async fn readers_wait_for_the_end_of_what_is_open() {
     producer.send(entry("1x"));
     let refused = writer.next().await;
     assert!(matches!(refused, Outgoing::SendError { kind: BrokerErrorKind::NotAllowed, .. }), "{refused:?}");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn who_reads_far_back_holds_nobody_else_up() {
+    let world = World::new();
+    let broker = world.start().await;
+    let (mut writer, name) = (Client::new(&broker), topic(TOPIC));
+    writer.subscribe(TOPIC, "late", SubscriptionType::Exclusive).await.unwrap();
+    // So long ago that the topic has no note of it; each in a ledger of its own.
+    let mut last = None;
+    for text in ["1a", "+1", "b"] {
+        let mut writer = Client::new(&broker);
+        let producer = writer.produce_to(TOPIC).await.unwrap();
+        producer.send(Publish { transaction: None, ..entry(text) });
+        let (_, position) = writer.receipt().await;
+        last = if text == "+1" { Some(position.ledger) } else { last };
+        broker.unload_topic(&name).await.unwrap();
+    }
+    let (mut live, mut late, mut writer) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
+    let mut request = live.consumer(TOPIC, "live", SubscriptionType::Exclusive);
+    request.initial_position = InitialPosition::Latest;
+    let at_the_end = broker.subscribe(request).await.unwrap();
+    at_the_end.flow(10);
+    world.bookie.slow.send_replace(last);
+    let _far_back = consumer(&mut late, "late").await;
+    eventually("the marker is being read", async || (world.bookie.slow.receiver_count() > 0).then_some(())).await;
+
+    let producer = writer.produce_to(TOPIC).await.unwrap();
+    write(&mut writer, &producer, "2c 3d").await;
+    end(&broker, 3, Outcome::Aborted, None).await.unwrap();
+    end(&broker, 2, Outcome::Committed, None).await.unwrap();
+    let message = live.message().await;
+    assert_eq!((&*text(&message), message.position), ("c", at_the_end.last_message_id().await.unwrap().position));
+
+    world.bookie.slow.send_replace(None);
+    write(&mut writer, &producer, ".").await;
+    assert_eq!(late.messages(4).await, "a b c .");
+    assert_eq!(end(&broker, 3, Outcome::Committed, None).await, Err(BrokerErrorKind::NotAllowed));
     broker.shutdown().await;
 }
 
@@ -369,5 +413,81 @@ async fn the_last_record_of_a_transaction_is_written_although_no_other_follows()
     finish(&broker, id, Outcome::Committed).await.unwrap();
     let is_over = async || (broker.running_coordinators().await[&0].oldest > id.sequence).then_some(());
     eventually("the coordinator forgets it", is_over).await;
+    broker.shutdown().await;
+}
+
+/// As the original leaves it with `transactionLogBatchedWriteEnabled`: 0 is open, and 1 is over but shares an entry with it.
+async fn leave_batched_log(world: &World, broker: Broker) {
+    let begin = || Step::Begin { opened_ms: 0, ttl_ms: u64::MAX, owner: None };
+    let join = || Step::JoinTopics(vec![TOPIC.into()]);
+    let records = [(0, begin()), (0, join()), (1, begin()), (1, join())].map(|(sequence, what)| Record {
+        id: id(sequence),
+        written_ms: 0,
+        newest: sequence,
+        what,
+    });
+    let payload = Bytes::from(transaction_log::write_several(&records));
+    // A log takes no clients, so it is written under another name.
+    let mut client = Client::new(&broker);
+    let cursor = client.subscribe(OTHER, transaction_log::CURSOR, SubscriptionType::Exclusive).await.unwrap();
+    let producer = client.produce_to(OTHER).await.unwrap();
+    producer.send(Publish { payload_crc: crc32c::crc32c(&payload), payload, ..publish(0, b"", None) });
+    let (_, position) = client.receipt().await;
+    cursor.ack(ack(position, Some(&[0b0011]), Some(1)));
+    client.ack_response().await;
+    broker.shutdown().await;
+    for node in ["", "/transaction.subscription"] {
+        let path = |name: String| format!("/managed-ledgers/{name}{node}");
+        let written = world.store.get(&path(topic(OTHER).managed_ledger_name())).await.unwrap().unwrap();
+        world.store.put(&path(transaction_log::ledger_name(0)), written.value, Expected::Any).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_coordinator_goes_on_with_batched_records() {
+    let world = World::new();
+    let broker = world.start().await;
+    let mut writer = Client::new(&broker);
+    writer.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
+    let producer = writer.produce_to(TOPIC).await.unwrap();
+    write(&mut writer, &producer, "0a 1b +1").await;
+    leave_batched_log(&world, broker).await;
+
+    for _ in 0..2 {
+        let broker = coordinating(&world).await;
+        let stats = &broker.running_coordinators().await[&0];
+        assert_eq!((stats.active, stats.oldest, stats.newest), (1, 0, Some(1)));
+        broker.shutdown().await;
+    }
+    let broker = coordinating(&world).await;
+    finish(&broker, id(0), Outcome::Committed).await.unwrap();
+    let mut client = Client::new(&broker);
+    let _consumer = consumer(&mut client, "s").await;
+    assert_eq!(client.messages(2).await, "a b");
+    eventually("it is forgotten", async || (broker.running_coordinators().await[&0].oldest == 2).then_some(())).await;
+    broker.shutdown().await;
+    let broker = coordinating(&world).await;
+    assert_eq!(broker.running_coordinators().await[&0].active, 0);
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_coordinator_reads_its_log_in_large_parts() {
+    let world = World::new();
+    let config = || BrokerConfig { transactions: Some(TransactionsConfig { max_active: None }), ..with_coordinators() };
+    let broker = world.start_with(config()).await;
+    broker.connect_coordinator(0).await.unwrap();
+    for index in 0..900 {
+        let id = begin(&broker).await.unwrap();
+        if index % 3 == 1 {
+            finish(&broker, id, Outcome::Aborted).await.unwrap();
+        }
+    }
+    broker.shutdown().await;
+    world.bookie.reads.store(0, Ordering::SeqCst);
+    let broker = world.start_with(config()).await;
+    broker.connect_coordinator(0).await.unwrap();
+    assert_eq!(broker.running_coordinators().await[&0].active, 600);
+    assert!(world.bookie.reads.load(Ordering::SeqCst) < 20, "{:?} reads", world.bookie.reads);
     broker.shutdown().await;
 }

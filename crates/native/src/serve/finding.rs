@@ -113,16 +113,22 @@ impl Connection {
                 return Ok(());
             }
         };
-        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        let (shared, caller, is_filtered) = (self.shared.clone(), self.caller.clone(), pattern.is_some());
         self.start(async move {
+            let broker = shared.broker.clone();
             let asked = check(&broker, &caller, right, Object::Namespace(&namespace), "GetTopicsOfNamespace");
             let result = match asked.await {
-                Ok(()) => broker.matching_topics(&namespace, mode, pattern.as_ref()).await,
+                Ok(()) => {
+                    shared
+                        .aside
+                        .run(async move { broker.matching_topics(&namespace, mode, pattern.as_ref()).await })
+                        .await
+                }
                 Err(refused) => Err(refused),
             };
             drop(permit);
             let known_hash = request.topics_hash.as_deref();
-            Done::Answer(replies::topics(request_id, known_hash, pattern.is_some(), result))
+            Done::Answer(replies::topics(request_id, known_hash, is_filtered, result))
         });
         Ok(())
     }
@@ -168,10 +174,11 @@ impl Connection {
         let place = Place::Watch { namespace: namespace.clone() };
         self.note_guest(Guest::Watcher(watcher_id), request_id, &place);
         self.watchers.insert(watcher_id, wanted);
-        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        let (shared, caller) = (self.shared.clone(), self.caller.clone());
         self.start_watching(given_up, async move {
+            let broker = shared.broker.clone();
             let result = match place.admit(&broker, &caller).await {
-                Ok(()) => broker.watch_topics(&namespace, pattern).await,
+                Ok(()) => shared.aside.run(async move { broker.watch_topics(&namespace, pattern).await }).await,
                 Err(refused) => Err(refused),
             };
             Watched::Listed { watcher_id, request_id, known_hash: request.topics_hash, result }
@@ -199,7 +206,8 @@ impl Connection {
     pub(in super::super) fn on_watched(&mut self, watched: Watched, given_up: oneshot::Receiver<()>) {
         let (watcher_id, watcher) = match watched {
             Watched::Listed { watcher_id, request_id, known_hash, result: Ok(watcher) } => {
-                self.answer(replies::watching(request_id, watcher_id, known_hash.as_deref(), watcher.topics()));
+                let topics = watcher.topics().map(str::to_owned).collect();
+                self.answer(replies::watching(request_id, watcher_id, known_hash.as_deref(), topics));
                 (watcher_id, watcher)
             }
             Watched::Listed { watcher_id, request_id, result: Err(error), .. } => {
@@ -208,7 +216,7 @@ impl Connection {
             }
             Watched::Changed { watcher_id, watcher, change } => {
                 self.shared.listings.told(&self.asker(), watcher.namespace(), false, unix_ms());
-                self.answer(replies::topics_changed(watcher_id, change, &watcher.topics()));
+                self.answer(replies::topics_changed(watcher_id, change, &watcher.topics().collect::<Vec<_>>()));
                 (watcher_id, watcher)
             }
             Watched::Stopping => return,

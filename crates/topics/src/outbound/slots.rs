@@ -1,5 +1,6 @@
 //! A shard's side of the outboxes: what a turn has for each connection, handed over once at the turn's end.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -20,11 +21,17 @@ struct Slot {
     stalled: Stalled,
 }
 
+/// When a connection has drained, so many of the topics that wait for it go on at once. The others follow while it has room: thousands would
+/// each read a part of their backlogs, and drop it.
+const RESUMED_AT_ONCE: usize = 8;
+
 /// Topics, each once, in the order in which they came: the first ones may take all the room that there is.
 #[derive(Default)]
 struct Stalled {
-    order: Vec<u64>,
+    order: VecDeque<u64>,
     all: FxHashSet<u64>,
+    /// So many of the first have waited since before the connection last drained.
+    due: usize,
 }
 
 impl Stalled {
@@ -35,8 +42,14 @@ impl Stalled {
         is_new
     }
 
-    fn take(&mut self) -> Vec<u64> {
-        std::mem::take(self).order
+    fn next_due(&mut self) -> Option<u64> {
+        self.due = self.due.checked_sub(1)?;
+        let topic = self.order.pop_front()?;
+        self.all.remove(&topic);
+        if self.order.is_empty() && self.order.capacity() > RESUMED_AT_ONCE {
+            *self = Stalled::default();
+        }
+        Some(topic)
     }
 }
 
@@ -49,6 +62,8 @@ pub(crate) struct Outboxes {
     dirty: Vec<usize>,
     /// Slots that were found congested in this turn, and down to which they must drain.
     congested: Vec<(usize, usize)>,
+    /// Slots that have drained and may have more topics that are due; they take turns.
+    resuming: VecDeque<usize>,
     budget: Arc<OutboundBudget>,
     /// In all slots, not handed over yet.
     bytes: usize,
@@ -67,6 +82,7 @@ impl Outboxes {
             by_id: FxHashMap::default(),
             dirty: Vec::new(),
             congested: Vec::new(),
+            resuming: VecDeque::new(),
             budget,
             bytes: 0,
             starved: FxHashSet::default(),
@@ -158,12 +174,38 @@ impl Outboxes {
         }
     }
 
-    /// The topics that wait for this outbox.
+    /// The first of the topics that wait for this outbox. [`Self::next_resumed`] has the others.
     pub(crate) fn resumed(&mut self, outbox: u64) -> Vec<u64> {
-        match self.by_id.get(&outbox) {
-            Some(index) => self.slot(OutSlot(*index)).stalled.take(),
-            None => Vec::new(),
+        self.by_id.get(&outbox).copied().map_or_else(Vec::new, |index| self.resume(index))
+    }
+
+    fn resume(&mut self, index: usize) -> Vec<u64> {
+        let stalled = &mut self.slot(OutSlot(index)).stalled;
+        stalled.due = stalled.order.len();
+        let first = std::iter::from_fn(|| stalled.next_due()).take(RESUMED_AT_ONCE).collect();
+        if stalled.due > 0 && !self.resuming.contains(&index) {
+            self.resuming.push_back(index);
         }
+        first
+    }
+
+    /// Whether [`Self::next_resumed`] is worth asking.
+    pub(crate) fn is_resuming(&self) -> bool {
+        !self.resuming.is_empty()
+    }
+
+    /// Another topic whose connection has drained, and still has room.
+    pub(crate) fn next_resumed(&mut self) -> Option<u64> {
+        while let Some(index) = self.resuming.pop_front() {
+            let Some(slot) = self.slots[index].as_mut().filter(|slot| slot.stalled.due > 0) else { continue };
+            if let Admission::Drained(left) = slot.outbox.admits(Outgoing::message_weight(0), slot.bytes, self.bytes) {
+                self.congested.push((index, left));
+                continue;
+            }
+            self.resuming.push_back(index);
+            return slot.stalled.next_due();
+        }
+        None
     }
 
     /// The topics that wait for memory that other connections hold.
@@ -192,11 +234,8 @@ impl Outboxes {
         }
         let mut go_on = Vec::new();
         for (index, left) in std::mem::take(&mut self.congested) {
-            let shard = self.shard;
-            if let Some(slot) = &mut self.slots[index]
-                && !slot.outbox.await_drained(shard, left)
-            {
-                go_on.extend(slot.stalled.take());
+            if self.slots[index].as_ref().is_some_and(|slot| !slot.outbox.await_drained(self.shard, left)) {
+                go_on.extend(self.resume(index));
             }
         }
         go_on
@@ -219,7 +258,9 @@ mod tests {
     fn topics_go_on_in_the_order_in_which_they_were_stalled() {
         let mut stalled = Stalled::default();
         assert_eq!([9, 2, 9, 5, 1].map(|topic| stalled.insert(topic)), [true, true, false, true, true]);
-        assert_eq!(stalled.take(), [9, 2, 5, 1]);
-        assert!(stalled.insert(2));
+        stalled.due = 4;
+        assert_eq!(stalled.next_due(), Some(9));
+        assert!(stalled.insert(9), "it waits again, behind the others and for the next time");
+        assert_eq!(std::iter::from_fn(|| stalled.next_due()).collect::<Vec<_>>(), [2, 5, 1]);
     }
 }

@@ -68,6 +68,11 @@ impl Quotas {
         self.age.limit_seconds > 0
     }
 
+    /// Whether any backlog can exceed them.
+    pub(super) fn limit_anything(&self) -> bool {
+        self.size.limit_bytes >= 0 || self.limit_age()
+    }
+
     fn is_exceeded(&self, quota: QuotaType, backlog: &Backlog<'_>, unix_ms: u64) -> bool {
         match quota {
             // A limit of 0 bytes is exceeded without a backlog, too, as in the original.

@@ -342,7 +342,8 @@ impl Topic {
             return refused(BrokerErrorKind::ConsumerNotFound, "Consumer not found");
         };
         Ok(ConsumerSnapshot {
-            stats: super::stats::consumer_stats(consumer, subscription.key_shares().as_ref()),
+            // Without its keys, which take a look at those of all others.
+            stats: super::stats::consumer_stats(consumer, None),
             sub_type: subscription.sub_type().map_or("None", SubscriptionType::name),
             msg_backlog: self.readable_backlog(subscription.cursor),
         })

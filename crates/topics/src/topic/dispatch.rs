@@ -52,6 +52,11 @@ impl Topic {
         self.tell_ends(turn);
     }
 
+    /// Whether a subscription waits for a read.
+    pub(crate) fn is_reading(&self) -> bool {
+        self.consuming.subscriptions.values().any(|subscription| subscription.reading.is_some())
+    }
+
     /// The answer to a read that had to wait.
     pub(super) fn entries_read(
         &mut self,
@@ -221,7 +226,7 @@ fn deliver(
             continue;
         }
         if entry.facts.is_transactional && !entry.facts.is_marker && ledger.managed().is_some() {
-            match fate(transactions, &entry) {
+            match fate(transactions, ledger, &entry) {
                 Fate::Committed => {}
                 Fate::Aborted => {
                     pass_by(subscription, ledger, kind, position, turn);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::Chain;
-use managed_ledger::{Entry, Position, Read, ReadError, ReadLimit, Scanned};
+use managed_ledger::{CursorId, Entry, Position, Read, ReadError, ReadLimit, Scanned};
 
 use super::followers::transactions::{Asking, Fate, fate};
 use super::owners::Owner;
@@ -14,7 +14,7 @@ use super::quota_checks::FirstLook;
 use super::subscriptions::Waiting;
 use super::{Topic, Turn, shown};
 use crate::consuming::LastMessageId;
-use crate::mailbox::{EntryChoice, Reply};
+use crate::mailbox::{EntryChoice, Reply, Unacked};
 
 /// An entry is being read for somebody.
 pub(super) enum Look {
@@ -28,7 +28,15 @@ pub(super) enum Look {
     },
     /// The first one of the backlog, for its age.
     First(FirstLook),
+    /// This one and some behind it, as far as the cursor has not acknowledged them.
+    Unacked {
+        cursor: CursorId,
+        reply: Reply<Vec<Unacked>>,
+    },
 }
+
+/// A part of a backlog that somebody asks for.
+const BACKLOG_PART: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
 
 impl Topic {
     /// The last message that consumers get (markers of servers are none).
@@ -38,8 +46,8 @@ impl Topic {
         reply: Reply<LastMessageId>,
         turn: &mut Turn<'_>,
     ) {
-        if !self.knows_transactions(turn) {
-            return self.wait_for_transactions(Asking::LastMessage { subscription, reply }, turn);
+        if !self.knows_recent_transactions(turn) {
+            return self.wait_for_transactions(Asking::LastMessage { subscription, reply }, Position::LATEST, turn);
         }
         self.last_message_through(self.last_possible_message(), subscription, reply, turn);
     }
@@ -68,7 +76,7 @@ impl Topic {
             };
             self.ledger.forget_reader(reader);
             if entry.as_ref().is_none_or(|entry| self.fate_of_last(entry) != Fate::Aborted) {
-                return self.seen(Look::LastMessage { subscription, reply }, entry, turn);
+                return self.seen(Look::LastMessage { subscription, reply }, entry.into_iter().collect(), turn);
             }
             last = self.ledger.preceding(last);
         }
@@ -83,7 +91,7 @@ impl Topic {
                     // Each step back has everything behind it read again, so the steps are long.
                     self.know_transactions_from(Position::new(entry.position.ledger.0, 0));
                 }
-                fate(&mut self.followers.transactions, entry)
+                fate(&mut self.followers.transactions, &self.ledger, entry)
             }
             _ => Fate::Committed,
         }
@@ -109,21 +117,30 @@ impl Topic {
         self.look(position.unwrap_or(Position::LATEST), Look::Entry { reply }, turn);
     }
 
+    /// The next entries at or behind `from` that the subscription has not acknowledged; none at the end.
+    pub(super) fn unacked(&mut self, name: &str, from: Position, reply: Reply<Vec<Unacked>>, turn: &mut Turn<'_>) {
+        let Some(cursor) = self.consuming.subscriptions.get(name).map(|subscription| subscription.cursor) else {
+            return;
+        };
+        self.look(self.ledger.next_unacked(cursor, from), Look::Unacked { cursor, reply }, turn);
+    }
+
     pub(super) fn look(&mut self, position: Position, look: Look, turn: &mut Turn<'_>) {
         if !self.ledger.contains(position) {
-            return self.seen(look, None, turn);
+            return self.seen(look, Vec::new(), turn);
         }
         let reader = self.tokens.next(Owner::Looks);
-        let limit = ReadLimit { max_entries: 1, max_bytes: 1 };
+        let limit =
+            if let Look::Unacked { .. } = look { BACKLOG_PART } else { ReadLimit { max_entries: 1, max_bytes: 1 } };
         match self.ledger.read(reader, position, limit, turn.effects) {
             Read::Ready(entries) => {
                 self.ledger.forget_reader(reader);
-                self.seen(look, entries.into_iter().next(), turn);
+                self.seen(look, entries, turn);
             }
             Read::Pending => drop(self.looks.insert(reader, look)),
             Read::AtEnd => {
                 self.ledger.forget_reader(reader);
-                self.seen(look, None, turn);
+                self.seen(look, Vec::new(), turn);
             }
         }
     }
@@ -139,7 +156,7 @@ impl Topic {
         let Some(look) = self.looks.remove(&reader) else { return };
         self.ledger.forget_reader(reader);
         match result {
-            Ok(entries) => self.seen(look, entries.into_iter().next(), turn),
+            Ok(entries) => self.seen(look, entries, turn),
             Err(error) => {
                 let is_passed_over = self.ledger.passes_over(&error);
                 let error = read_error(&error);
@@ -152,16 +169,34 @@ impl Topic {
                     }
                     Look::LastMessage { reply, .. } => drop(reply.send(Err(error))),
                     Look::Entry { reply } => drop(reply.send(Err(error))),
+                    Look::Unacked { reply, .. } => drop(reply.send(Err(error))),
                 }
             }
         }
     }
 
-    fn seen(&mut self, look: Look, entry: Option<Entry>, turn: &mut Turn<'_>) {
+    fn seen(&mut self, look: Look, entries: Vec<Entry>, turn: &mut Turn<'_>) {
+        let mut entries = entries.into_iter();
         match look {
-            Look::Entry { reply } => drop(reply.send(Ok(entry))),
-            Look::First(look) => self.first_message_read(look, entry.as_ref(), turn),
+            Look::Entry { reply } => drop(reply.send(Ok(entries.next()))),
+            Look::First(look) => self.first_message_read(look, entries.next().as_ref(), turn),
+            Look::Unacked { cursor, reply } => {
+                let behind = entries.as_slice().last().map(|last| last.position.next_entry());
+                let unacked = entries.filter(|entry| !self.ledger.is_acked(cursor, entry.position));
+                let with_bits = |entry: Entry| Unacked {
+                    remaining: self.ledger.ack_set(cursor, entry.position).map(<[i64]>::to_vec),
+                    entry,
+                };
+                match (unacked.map(with_bits).collect::<Vec<_>>(), behind) {
+                    // Acknowledged while they were read: that is not the end.
+                    (none, Some(behind)) if none.is_empty() => {
+                        self.look(self.ledger.next_unacked(cursor, behind), Look::Unacked { cursor, reply }, turn);
+                    }
+                    (unacked, _) => drop(reply.send(Ok(unacked))),
+                }
+            }
             Look::LastMessage { subscription, reply } => {
+                let entry = entries.next();
                 if let Some(entry) = &entry {
                     match self.fate_of_last(entry) {
                         Fate::Committed => {}
@@ -171,7 +206,8 @@ impl Topic {
                         }
                         // The search begins anew, before whatever is open when the log has been read.
                         Fate::Open | Fate::Unknown => {
-                            return self.wait_for_transactions(Asking::LastMessage { subscription, reply }, turn);
+                            let asking = Asking::LastMessage { subscription, reply };
+                            return self.wait_for_transactions(asking, entry.position, turn);
                         }
                     }
                 }

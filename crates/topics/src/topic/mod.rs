@@ -412,7 +412,7 @@ impl Topic {
             Effect::EntriesRead { reader, from, result } => match Owner::of(reader) {
                 Owner::Deduplication => self.sequences_read(reader, from, result, turn),
                 Owner::Looks => self.looked(reader, from, result, turn),
-                Owner::Transactions => self.transactions_read(from, result, turn),
+                Owner::Transactions => self.transactions_read(reader, from, result, turn),
                 _ => self.entries_read(reader, from, result, turn),
             },
             Effect::NewEntries => self.dirty = true,

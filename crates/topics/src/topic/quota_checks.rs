@@ -82,6 +82,9 @@ impl Topic {
     /// Refuses new producers while the backlog is over a quota that keeps them out. One that has waited for its turn to have the
     /// topic alone gets it all the same, and goes with the next check: whoever it follows is fenced already.
     pub(super) fn check_backlog(&self, now: Now) -> Result<(), BrokerError> {
+        if !self.upkeep.quota.quotas.limit_anything() {
+            return Ok(());
+        }
         match self.upkeep.quota.quotas.refusal(&self.backlog(&self.ledger.stats()), now.unix_ms) {
             Some(kind) => refused(kind, "Cannot create producer on topic with backlog quota exceeded"),
             None => Ok(()),

@@ -42,6 +42,10 @@ impl Joining {
         }
     }
 
+    pub(super) fn is_producer(&self, name: &str) -> bool {
+        matches!(self, Joining::Producer { request, .. } if request.name.as_deref().unwrap_or_default() == name)
+    }
+
     pub(super) fn refuse(self, error: BrokerError) {
         match self {
             Joining::Consumer { reply, .. } => drop(reply.send(Err(error))),
@@ -289,6 +293,7 @@ impl Topic {
             SubscriptionRequest::SkipAll { reply } => self.skip_all(name, reply, turn),
             SubscriptionRequest::Expire { expiry, reply } => self.expire(name, expiry, reply, turn),
             SubscriptionRequest::Peek { n, reply } => self.peek(name, n, reply, turn),
+            SubscriptionRequest::Unacked { from, reply } => self.unacked(name, from, reply, turn),
             SubscriptionRequest::Properties { reply } => {
                 let properties =
                     self.consuming.subscriptions.get(name).map(|subscription| subscription.properties.clone());

@@ -261,3 +261,45 @@ fn a_full_coordinator_has_room_again_when_transactions_end() {
     assert_eq!(ask(Request::End { id: first, caller: Caller::Anybody, outcome: Outcome::Committed }), Ok(first));
     assert_eq!([ask(begin()), ask(join(second))], [Ok(TxnId::new(0, 2)), Ok(second)]);
 }
+
+#[test]
+fn restated_records_say_the_same_wherever_their_writing_is_cut() {
+    let begin = || Step::Begin { opened_ms: 1, ttl_ms: 2, owner: None };
+    let join = || Step::JoinTopics(vec!["t".into()]);
+    let decide = || Step::Move { from: Status::Open, to: Status::Committing };
+    let end = Step::Move { from: Status::Committing, to: Status::Committed };
+    let steps = [
+        (0, begin()),
+        (1, begin()),
+        (0, join()),
+        (1, join()),
+        (1, decide()),
+        (2, begin()),
+        (2, join()),
+        (2, decide()),
+        (2, end),
+    ];
+    let old = steps.map(|(sequence, what)| Record {
+        id: TxnId::new(COORDINATOR, sequence),
+        written_ms: 1,
+        newest: sequence,
+        what,
+    });
+    let replayed = |log: &[Record]| {
+        let mut coordinator = Coordinator::new(COORDINATOR, None, None);
+        log.iter()
+            .zip(0..)
+            .for_each(|(record, entry)| drop(coordinator.replay(record.clone(), Position::new(1, entry))));
+        coordinator
+    };
+    let new = replayed(&old).restate();
+    let cut = (0..=new.len()).map(|written| [&old, &new[..written]].concat());
+    for log in cut.chain([new.clone()]) {
+        let coordinator = replayed(&log);
+        let active: Vec<_> =
+            coordinator.active().map(|one| (one.id.sequence, one.status, one.participants.len())).collect();
+        assert_eq!(active, [(0, Status::Open, 1), (1, Status::Committing, 1)], "{log:?}");
+        assert_eq!(log.last().unwrap().newest, 2, "{log:?}");
+        assert_eq!(coordinator.restate(), new, "the next attempt writes no more");
+    }
+}

@@ -93,6 +93,13 @@ pub fn read(entry: &[u8]) -> Result<Vec<Record>, FormatError> {
     }
 }
 
+/// Those of an entry's records that are needed. The original forgets them one by one, like the messages of a batch: `remaining` has a bit
+/// for each that is left.
+pub fn needed(records: Vec<Record>, remaining: &[i64]) -> impl Iterator<Item = Record> {
+    let is_left = |index: usize| remaining.get(index / 64).is_some_and(|word| word >> (index % 64) & 1 == 1);
+    records.into_iter().enumerate().filter_map(move |(index, record)| is_left(index).then_some(record))
+}
+
 impl From<&Record> for Entry {
     fn from(record: &Record) -> Entry {
         let mut entry = Entry {

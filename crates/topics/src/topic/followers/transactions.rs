@@ -1,32 +1,31 @@
 //! Which messages of transactions may be seen: those that are committed.
 //!
-//! A [`Buffer`] decides. To tell what became of a message it must know everything behind it, so reading begins at the first message of
-//! a transaction that somebody comes upon, goes on to the end of the log, and from then on along with it. A topic
-//! without transactions pays nothing.
+//! A [`Buffer`] decides. To tell what became of a message it must know everything behind it, so from the first transaction
+//! that a topic meets one reads along with its log. When somebody comes upon an earlier message, a second one reads from there, and takes the
+//! place of the first at the end of the log: so long only those wait who read that far back. A topic without transactions pays nothing.
 //!
 //! What is open nobody may have come upon when the topic is opened. So while it has transactions, the property [`OPEN_FROM`] says where
 //! reading is to begin. Only the last message and statistics depend on it, never what consumers get.
+
+mod stretch;
 
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::Chain;
-use managed_ledger::{AddError, CursorId, Entry, Lost, NewEntry, Position, Read, ReadError, ReadLimit};
+use managed_ledger::{AddError, CursorId, Entry, NewEntry, Position, ReadError};
 use pulsar_proto::transaction::{Outcome, Role, TxnId, marker, role_of};
 use tokio::sync::oneshot;
 use transactions::Buffer;
 use transactions::buffer::Ending;
 
-use crate::backoff::Backoff;
+use self::stretch::Stretch;
 use crate::consuming::LastMessageId;
 use crate::mailbox::Reply;
 use crate::producing::Publish;
 use crate::stats::{BufferStats, TransactionCounts};
 use crate::topic::owners::Owner;
-use crate::topic::{Topic, Turn};
-
-/// So many entries are read at once.
-const READ_ENTRIES: usize = 1000;
+use crate::topic::{Topic, TopicLog, Turn};
 
 /// The property of the managed ledger that names a position, as `ledger:entry`, before which no transaction is open. Only ours.
 pub(in crate::topic) const OPEN_FROM: &str = "hulse.open-transactions-from";
@@ -36,26 +35,10 @@ const NOTE_MS: u64 = 10_000;
 
 /// Of a topic in which somebody has come upon a transaction.
 pub(in crate::topic) struct Transactions {
-    buffer: Buffer,
-    /// `buffer` knows the entries from there …
-    from: Position,
-    /// … up to there.
-    next: Position,
-    /// Entries are lost that it should know: what looks open may have ended.
-    has_gaps: bool,
-    /// The managed ledger's number for this reader.
-    reader: Option<u64>,
-    /// Where the read under way begins.
-    reading: Option<Position>,
-    /// Somebody waits for what lies behind `next`.
-    is_wanted: bool,
-    /// Since the last time that those who wait were told.
-    has_news: bool,
-    failed: Option<Backoff>,
-    /// They wait until the log has been read to its end.
-    asking: Vec<Asking>,
-    /// Of what was read, the last plain message or commit: nothing behind it may be seen.
-    last_seen: Option<Position>,
+    /// Decides what may be written.
+    recent: Stretch,
+    /// Begins before that one.
+    earlier: Option<Box<Stretch>>,
     /// What [`OPEN_FROM`] says, and when that was looked at, by the monotonic clock.
     noted: Option<(Position, u64)>,
     /// Somebody has published in a transaction since.
@@ -85,38 +68,21 @@ pub(in crate::topic) enum Fate {
 }
 
 /// What is to become of an entry whose metadata name a transaction.
-pub(in crate::topic) fn fate(transactions: &mut Option<Box<Transactions>>, entry: &Entry) -> Fate {
+pub(in crate::topic) fn fate(transactions: &mut Option<Box<Transactions>>, log: &TopicLog, entry: &Entry) -> Fate {
     let Some(Role::Message(id)) = role_of(&entry.data) else { return Fate::Committed };
-    let known = transactions.get_or_insert_with(|| Transactions::from(entry.position));
-    if entry.position < known.from {
-        known.begin_at(entry.position);
-    }
-    if entry.position >= known.next {
-        known.is_wanted = true;
-        Fate::Unknown
-    } else if known.buffer.is_aborted(id) {
-        Fate::Aborted
-    } else if known.buffer.is_open(id) {
-        Fate::Open
-    } else {
-        Fate::Committed
-    }
+    known(transactions, log).stretch_with(entry.position).fate(id, entry.position)
+}
+
+/// From now on, at the latest.
+fn known<'a>(transactions: &'a mut Option<Box<Transactions>>, log: &TopicLog) -> &'a mut Transactions {
+    transactions.get_or_insert_with(|| Transactions::from(log.last_confirmed().next_entry()))
 }
 
 impl Transactions {
     fn from(position: Position) -> Box<Self> {
         Box::new(Self {
-            buffer: Buffer::default(),
-            from: position,
-            next: position,
-            has_gaps: false,
-            reader: None,
-            reading: None,
-            is_wanted: false,
-            has_news: false,
-            failed: None,
-            asking: Vec::new(),
-            last_seen: None,
+            recent: Stretch::new(position, Buffer::default()),
+            earlier: None,
             noted: None,
             is_in_use: false,
             committed: 0,
@@ -125,30 +91,26 @@ impl Transactions {
         })
     }
 
-    /// Somebody reads further back than ever.
-    fn begin_at(&mut self, position: Position) {
-        self.buffer.read_again();
-        (self.from, self.next) = (position, position);
-        (self.reading, self.has_gaps, self.last_seen) = (None, false, None);
+    /// One that begins there at the latest.
+    fn stretch_with(&mut self, position: Position) -> &mut Stretch {
+        if position >= self.recent.from {
+            return &mut self.recent;
+        }
+        let new = || Box::new(Stretch::new(position, self.recent.buffer.to_read_again()));
+        let earlier = self.earlier.get_or_insert_with(new);
+        if position < earlier.from {
+            earlier.begin_anew(position);
+        }
+        earlier
     }
 
-    fn learn(&mut self, entries: &[Entry]) {
-        for entry in entries {
-            let role = entry.facts.is_transactional.then(|| role_of(&entry.data)).flatten();
-            if let Some(role) = role {
-                self.buffer.stored(role, place(entry.position));
-                self.has_news |= matches!(role, Role::Marker(..));
-            }
-            if let None | Some(Role::Marker(_, Outcome::Committed)) = role {
-                self.last_seen = Some(entry.position);
-            }
-            self.next = entry.position.next_entry();
-        }
+    fn stretches(&mut self) -> impl Iterator<Item = &mut Stretch> {
+        std::iter::once(&mut self.recent).chain(self.earlier.as_deref_mut())
     }
 
     /// Whether reading began there, or before.
     pub(in crate::topic) fn reaches(&self, position: Position) -> bool {
-        self.from <= position
+        self.earlier.as_deref().unwrap_or(&self.recent).from <= position
     }
 }
 
@@ -170,50 +132,42 @@ impl Topic {
         let (Ok(ledger), Ok(entry)) = (ledger.parse(), entry.parse()) else { return };
         self.followers.recovered_ms.1 = 0;
         let from = Position::new(ledger, entry).min(self.ledger.last_confirmed().next_entry());
-        self.know_transactions_from(from).noted = Some((from, turn.now.monotonic_ms));
+        self.followers.transactions.insert(Transactions::from(from)).noted = Some((from, turn.now.monotonic_ms));
         self.dirty = true;
     }
 
     /// Sees to it that reading begins there at the latest.
-    pub(in crate::topic) fn know_transactions_from(&mut self, from: Position) -> &mut Transactions {
-        let known = self.followers.transactions.get_or_insert_with(|| Transactions::from(from));
-        if from < known.from {
-            known.begin_at(from);
-        }
-        known
+    pub(in crate::topic) fn know_transactions_from(&mut self, from: Position) {
+        known(&mut self.followers.transactions, &self.ledger).stretch_with(from);
     }
 
     /// Reads on, in a topic that has transactions.
     pub(in crate::topic) fn read_transactions(&mut self, turn: &mut Turn<'_>) {
         let Some(known) = &mut self.followers.transactions else { return };
-        if known.reading.is_some() || known.failed.is_some() {
-            return;
+        let mut has_news = false;
+        for stretch in known.stretches() {
+            has_news |= stretch.read_on(&mut self.ledger, || self.tokens.next(Owner::Transactions), turn);
         }
-        let reader = *known.reader.get_or_insert_with(|| self.tokens.next(Owner::Transactions));
-        let limit = ReadLimit { max_entries: READ_ENTRIES, max_bytes: turn.env.config.dispatcher_max_read_bytes };
-        while known.reading.is_none() {
-            match self.ledger.read(reader, known.next, limit, turn.effects) {
-                Read::Ready(entries) => known.learn(&entries),
-                Read::Pending => known.reading = Some(self.ledger.at_or_after(known.next)),
-                Read::AtEnd => break,
-            }
-        }
-        let is_at_end = known.reading.is_none();
-        // Also on the way: who works off a backlog needs only the next marker.
-        if std::mem::take(&mut known.has_news) | (is_at_end && std::mem::take(&mut known.is_wanted)) {
+        if has_news {
             for subscription in self.consuming.subscriptions.values_mut() {
                 self.dirty |= subscription.let_go_on();
             }
         }
-        if !is_at_end {
+        if !known.recent.is_at_end() {
             return;
         }
-        known.buffer.caught_up();
+        if let Some(earlier) = known.earlier.take_if(|earlier| earlier.is_at_end()) {
+            let former = std::mem::replace(&mut known.recent, *earlier);
+            known.recent.buffer.take_over(former.buffer);
+            known.recent.asking.extend(former.asking);
+            former.reader.into_iter().for_each(|reader| self.ledger.forget_reader(reader));
+        }
+        known.recent.buffer.caught_up();
         if self.followers.recovered_ms.1 == 0 {
             self.followers.recovered_ms.1 = turn.now.unix_ms;
         }
-        known.buffer.trimmed(self.ledger.start().ledger.0);
-        let asking = std::mem::take(&mut known.asking);
+        known.recent.buffer.trimmed(self.ledger.start().ledger.0);
+        let asking = std::mem::take(&mut known.recent.asking);
         // Now: an answer may have the log read anew, and half-way everything looks open.
         self.abort_forsaken(turn);
         for asking in asking {
@@ -224,44 +178,29 @@ impl Topic {
         }
     }
 
-    /// Reads on. Whether that has come to the end of the log, or there is nothing to know.
-    pub(in crate::topic) fn knows_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
+    /// Reads on. Whether all reading has come to the end of the log, or there is nothing to know.
+    fn knows_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
+        self.knows_recent_transactions(turn)
+            && self.followers.transactions.as_ref().is_none_or(|known| known.earlier.is_none())
+    }
+
+    /// The same without what is read for those who have looked further back.
+    pub(in crate::topic) fn knows_recent_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
         self.read_transactions(turn);
-        self.followers.transactions.as_ref().is_none_or(|known| known.reading.is_none() && known.failed.is_none())
+        self.followers.transactions.as_ref().is_none_or(|known| known.recent.is_at_end())
     }
 
     /// The answer to a read that had to wait.
     pub(in crate::topic) fn transactions_read(
         &mut self,
+        reader: u64,
         from: Position,
         result: Result<Vec<Entry>, ReadError>,
         turn: &mut Turn<'_>,
     ) {
         let Some(known) = &mut self.followers.transactions else { return };
-        // Anything else was asked for before somebody came from further back.
-        if known.reading.take_if(|expected| *expected == from).is_none() {
-            return;
-        }
-        match result {
-            Ok(entries) => known.learn(&entries),
-            // Trimmed while it was read, with every message that it could have ended.
-            Err(_) if !self.ledger.contains(from) => {}
-            Err(error) => {
-                let (topic, why) = (&self.name, Chain(&error));
-                let Some(lost) = error.lost() else {
-                    tracing::warn!(%topic, position = %from, error = %why, "cannot find out which transactions are committed, trying again");
-                    known.failed.get_or_insert_default().failed(turn.now.monotonic_ms);
-                    return;
-                };
-                // What has no other end stays hidden.
-                tracing::error!(%topic, position = %from, error = %why, "an entry is lost that may have ended a transaction: messages of a transaction without any other end are held back");
-                known.has_gaps = true;
-                known.next = match lost {
-                    Lost::Entry => from.next_entry(),
-                    Lost::Ledger => Position::new(from.ledger.0 + 1, -1),
-                };
-            }
-        }
+        let Some(stretch) = known.stretches().find(|stretch| stretch.reader == Some(reader)) else { return };
+        stretch.was_read(&self.name, &self.ledger, from, result, turn.now.monotonic_ms);
         self.read_transactions(turn);
     }
 
@@ -269,13 +208,13 @@ impl Topic {
     pub(in crate::topic) fn tick_transactions(&mut self, turn: &mut Turn<'_>) {
         let now_ms = turn.now.monotonic_ms;
         let Some(known) = &mut self.followers.transactions else { return };
-        known.failed.take_if(|backoff| backoff.is_due(now_ms));
-        if self.knows_transactions(turn)
+        known.stretches().for_each(|stretch| stretch.tick(now_ms));
+        if self.knows_recent_transactions(turn)
             && let Some(known) = &mut self.followers.transactions
             && known.noted.is_some_and(|(_, at_ms)| now_ms >= at_ms + NOTE_MS)
         {
-            let next = std::mem::take(&mut known.is_in_use).then_some(known.next);
-            let from = known.buffer.first_open().map(position_of).or(next);
+            let next = std::mem::take(&mut known.is_in_use).then_some(known.recent.next);
+            let from = known.recent.buffer.first_open().map(position_of).or(next);
             self.note_open_from(from, turn);
         }
     }
@@ -299,14 +238,14 @@ impl Topic {
         for oldest in oldest.iter() {
             self.release_acks_before(*oldest, turn.now);
             if let Some(known) = &mut self.followers.transactions {
-                known.buffer.over_everywhere_below(oldest.coordinator, oldest.sequence);
+                known.recent.buffer.over_everywhere_below(oldest.coordinator, oldest.sequence);
             }
         }
         self.read_transactions(turn);
     }
 
     fn first_open(&self) -> Option<Position> {
-        self.followers.transactions.as_ref()?.buffer.first_open().map(position_of)
+        self.followers.transactions.as_ref()?.recent.buffer.first_open().map(position_of)
     }
 
     /// Where those have to stop who want to see committed messages only, as far as that is known.
@@ -317,15 +256,15 @@ impl Topic {
     /// Consumers get nothing that lies behind it.
     pub(in crate::topic) fn last_possible_message(&self) -> Position {
         let Some(known) = &self.followers.transactions else { return self.ledger.last_confirmed() };
-        let unread = || self.ledger.preceding(self.ledger.at_or_after(known.from));
-        self.last_readable().min(known.last_seen.unwrap_or_else(unread))
+        let unread = || self.ledger.preceding(self.ledger.at_or_after(known.recent.from));
+        self.last_readable().min(known.recent.last_seen.unwrap_or_else(unread))
     }
 
     /// The entries of a backlog that no open transaction holds back.
     pub(in crate::topic) fn readable_backlog(&self, cursor: CursorId) -> u64 {
         let all = self.ledger.backlog_entries(cursor);
         // Half-way through the log transactions look open that are not. And a cursor may have been moved behind one that is.
-        let is_sure = self.followers.transactions.as_ref().is_some_and(|known| known.reading.is_none());
+        let is_sure = self.followers.transactions.as_ref().is_some_and(|known| known.recent.is_at_end());
         let first = self.first_open().filter(|first| is_sure && !self.ledger.is_acked(cursor, *first));
         let hidden = first.zip(self.ledger.managed()).map_or(0, |(first, log)| log.entries_behind(first) + 1);
         all.saturating_sub(hidden)
@@ -340,9 +279,9 @@ impl Topic {
 
     pub(in crate::topic) fn transaction_counts(&self) -> Option<TransactionCounts> {
         self.followers.transactions.as_ref().map(|known| TransactionCounts {
-            open: known.buffer.open().count() as u64,
+            open: known.recent.buffer.open().count() as u64,
             committed: known.committed,
-            aborted: known.buffer.aborted().len() as u64,
+            aborted: known.recent.buffer.aborted().len() as u64,
         })
     }
 
@@ -357,10 +296,10 @@ impl Topic {
             self.know_transactions_from(from);
         }
         if !self.knows_transactions(turn) {
-            return self.wait_for_transactions(Asking::Stats { about, reply }, turn);
+            return self.wait_for_transactions(Asking::Stats { about, reply }, Position::EARLIEST, turn);
         }
         let none = Buffer::default();
-        let buffer = self.followers.transactions.as_ref().map_or(&none, |known| &known.buffer);
+        let buffer = self.followers.transactions.as_ref().map_or(&none, |known| &known.recent.buffer);
         drop(reply.send(Ok(BufferStats {
             last_readable: self.last_readable(),
             recovered_ms: self.followers.recovered_ms,
@@ -371,10 +310,11 @@ impl Topic {
         })));
     }
 
-    /// Answers as soon as the log has been read to its end.
-    pub(in crate::topic) fn wait_for_transactions(&mut self, asking: Asking, turn: &mut Turn<'_>) {
+    /// Answers as soon as the reading that comes nearest to beginning at `from` has come to the end of the log.
+    pub(in crate::topic) fn wait_for_transactions(&mut self, asking: Asking, from: Position, turn: &mut Turn<'_>) {
         if let Some(known) = &mut self.followers.transactions {
-            known.asking.push(asking);
+            let earlier = known.earlier.as_deref_mut().filter(|_| from < known.recent.from);
+            earlier.unwrap_or(&mut known.recent).asking.push(asking);
         }
         self.read_transactions(turn);
     }
@@ -385,13 +325,13 @@ impl Topic {
             format!("topic {} is non-persistent: it takes part in no transactions", self.name)
         } else {
             let end = self.ledger.last_confirmed().next_entry();
-            let known = self.followers.transactions.get_or_insert_with(|| Transactions::from(end));
+            let known = known(&mut self.followers.transactions, &self.ledger);
             known.is_in_use = true;
             let mut oldest = self.followers.oldest_transactions.iter().flat_map(|all| all.iter());
             if let Some(oldest) = oldest.find(|oldest| oldest.coordinator == id.coordinator) {
-                known.buffer.over_everywhere_below(oldest.coordinator, oldest.sequence);
+                known.recent.buffer.over_everywhere_below(oldest.coordinator, oldest.sequence);
             }
-            let admitted = known.buffer.admit(id);
+            let admitted = known.recent.buffer.admit(id);
             if known.noted.is_none() {
                 self.note_open_from(self.first_open().or(Some(end)), turn);
             }
@@ -411,9 +351,8 @@ impl Topic {
         reply: Reply<()>,
         turn: &mut Turn<'_>,
     ) {
-        let end = self.ledger.last_confirmed().next_entry();
-        let known = self.followers.transactions.get_or_insert_with(|| Transactions::from(end));
-        match known.buffer.end(id, outcome, oldest) {
+        let known = known(&mut self.followers.transactions, &self.ledger);
+        match known.recent.buffer.end(id, outcome, oldest) {
             Ending::Write => {
                 known.ending.push((id, reply));
                 self.write_marker(id, outcome, turn);
@@ -446,9 +385,9 @@ impl Topic {
         let (_, id, outcome) = known.markers.swap_remove(at);
         known.committed += u64::from(result.is_ok() && outcome == Outcome::Committed);
         let result = result.or_else(|error| {
-            known.buffer.marker_failed(id);
+            known.recent.buffer.marker_failed(id);
             let kind = match error {
-                AddError::Terminated if known.buffer.is_open(id) => BrokerErrorKind::NotAllowed,
+                AddError::Terminated if known.recent.buffer.is_open(id) => BrokerErrorKind::NotAllowed,
                 // It has no message here, and will never have one.
                 AddError::Terminated => return Ok(()),
                 _ => BrokerErrorKind::Persistence,
@@ -468,9 +407,9 @@ impl Topic {
         while self.is_staying()
             && self.ledger.managed().is_some_and(|log| log.is_writable())
             && let Some(known) = &mut self.followers.transactions
-            && !known.has_gaps
-            && let Some(id) = known.buffer.forsaken()
-            && known.buffer.end(id, Outcome::Aborted, None) == Ending::Write
+            && !known.recent.has_gaps
+            && let Some(id) = known.recent.buffer.forsaken()
+            && known.recent.buffer.end(id, Outcome::Aborted, None) == Ending::Write
         {
             tracing::warn!(topic = %self.name, %id, "aborting a transaction that its coordinator does not have any more");
             self.write_marker(id, Outcome::Aborted, turn);

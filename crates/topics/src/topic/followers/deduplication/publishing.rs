@@ -63,8 +63,12 @@ impl Topic {
         deduplication.end = position;
         deduplication.entries += 1;
         let is_due = deduplication.entries >= turn.env.config.deduplication.snapshot_entries;
-        if deduplication.sequences.stored(token) && !deduplication.waiting.is_empty() {
-            self.let_producers_in(turn);
+        if let Some(name) = deduplication.sequences.stored(token)
+            && !deduplication.waiting.is_empty()
+        {
+            // Only those: thousands may wait, each for its own messages.
+            let waiting = deduplication.waiting.extract_if(.., |joining| joining.is_producer(&name)).collect();
+            self.resume_producers(waiting, turn);
         }
         if is_due {
             self.take_snapshot(turn);

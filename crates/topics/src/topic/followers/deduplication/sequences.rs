@@ -136,8 +136,8 @@ impl Sequences {
         self.in_flight.push_back(InFlight { token, producer, last });
     }
 
-    /// The message is durable. Answers whether it was the last of its producer that was in flight.
-    pub(super) fn stored(&mut self, token: u64) -> bool {
+    /// The message is durable. Answers with its producer if it was the last of that one in flight.
+    pub(super) fn stored(&mut self, token: u64) -> Option<Arc<str>> {
         self.ended(token, |known, last| known.stored = known.stored.max(Some(last)))
     }
 
@@ -146,13 +146,13 @@ impl Sequences {
         self.ended(token, |_, _| {});
     }
 
-    fn ended(&mut self, token: u64, note: impl FnOnce(&mut Known, i64)) -> bool {
+    fn ended(&mut self, token: u64, note: impl FnOnce(&mut Known, i64)) -> Option<Arc<str>> {
         // Parts of a message and markers have an outcome, too, that nobody waits for.
-        let Some(message) = self.in_flight.pop_front_if(|message| message.token == token) else { return false };
+        let message = self.in_flight.pop_front_if(|message| message.token == token)?;
         let known = self.known(&message.producer);
         note(known, message.last);
         known.in_flight -= 1;
-        known.in_flight == 0
+        (known.in_flight == 0).then_some(message.producer)
     }
 
     /// The highest sequence id of the producer; -1 if there is none.

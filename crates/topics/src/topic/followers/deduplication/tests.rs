@@ -112,7 +112,7 @@ fn a_producer_goes_on_behind_its_last_message() {
     assert_eq!((sequences.last("a"), sequences.is_in_flight("a")), (-1, false));
     sequences.judge(&single("a", 4), 2, 0);
     sequences.judge(&single("a", 5), 3, 0);
-    assert_eq!((sequences.stored(2), sequences.stored(3)), (false, true));
+    assert_eq!((sequences.stored(2).is_some(), sequences.stored(3).is_some()), (false, true));
     assert_eq!(sequences.last("a"), 5);
 }
 
@@ -161,7 +161,7 @@ fn a_snapshot_fits_into_a_node_whatever_producers_are_called() {
     // What is in flight fills it, and is remembered all the same.
     assert!(bytes(&sequences.snapshot(10_000)) < 1 << 20);
     assert!((1000..2000).all(|token| sequences.last(&name(token)) == 1));
-    assert!((1000..2000).all(|token| sequences.stored(token)));
+    assert!((1000..2000).all(|token| sequences.stored(token).is_some()));
     let snapshot = sequences.snapshot(10_000);
     assert!((700_000..800_000).contains(&bytes(&snapshot)), "{}", bytes(&snapshot));
     assert!(snapshot.contains(&(name(1999), 1)));

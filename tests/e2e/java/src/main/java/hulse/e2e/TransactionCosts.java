@@ -17,26 +17,28 @@ import org.apache.pulsar.client.api.transaction.Transaction;
 final class TransactionCosts {
     private static final byte[] PAYLOAD = new byte[100];
 
-    /** Medians of plain sends and of the same in a transaction, taken in turns. */
+    /** Medians of plain sends and of the same in a transaction, taken in turns; and the CPU of this process and of the one that {@code server} names. */
     static void times(Main.World world) throws Exception {
         try (PulsarClient client = Transactions.client(world)) {
             Producer<byte[]> plain = unbatched(client, "plain"), together = unbatched(client, "together");
             for (int messages : new int[] {1, 10_000}) {
-                int runs = messages == 1 ? 5000 : 20;
-                double[] without = new double[runs], with = new double[runs];
+                int runs = messages == 1 ? 5000 : 100;
+                Times without = new Times(runs), with = new Times(runs);
                 // The first half warms up.
-                for (int run = 0; run < 2 * runs; run++) {
-                    without[run % runs] = milliseconds(() -> send(plain, null, messages));
-                    with[run % runs] = milliseconds(() -> {
+                for (int run = -runs; run < runs; run++) {
+                    without.take(run, messages > 1, () -> send(plain, null, messages));
+                    with.take(run, messages > 1, () -> {
                         Transaction transaction = Transactions.begin(client);
                         send(together, transaction, messages);
                         return transaction.commit().get();
                     });
                 }
-                Arrays.sort(without);
-                Arrays.sort(with);
                 System.out.printf("%d messages, p50: plain %.3f ms, in a transaction %.3f ms, %.2f times%n",
-                        messages, without[runs / 2], with[runs / 2], with[runs / 2] / without[runs / 2]);
+                        messages, without.median(), with.median(), with.median() / without.median());
+                if (messages > 1) {
+                    System.out.printf("  CPU of the client %.1f and %.1f ms, of the server %.1f and %.1f ms%n",
+                            without.clientMs / runs, with.clientMs / runs, without.serverMs / runs, with.serverMs / runs);
+                }
             }
         }
     }
@@ -88,10 +90,37 @@ final class TransactionCosts {
         return CompletableFuture.allOf(sent).get();
     }
 
-    private static double milliseconds(Callable<?> work) throws Exception {
-        long started = System.nanoTime();
-        work.call();
-        return (System.nanoTime() - started) / 1e6;
+    private static final class Times {
+        private static final ProcessHandle SERVER = ProcessHandle.of(Long.getLong("server")).orElseThrow();
+
+        private final double[] milliseconds;
+        double clientMs, serverMs;
+
+        Times(int runs) {
+            milliseconds = new double[runs];
+        }
+
+        /** Runs below 0 do not count. CPU is known in steps of 10 ms, so only for long work. */
+        void take(int run, boolean isLong, Callable<?> work) throws Exception {
+            if (run >= 0 && isLong) {
+                addCpu(-1);
+            }
+            long started = System.nanoTime();
+            work.call();
+            milliseconds[Math.max(run, 0)] = (System.nanoTime() - started) / 1e6;
+            if (run >= 0 && isLong) {
+                addCpu(1);
+            }
+        }
+
+        double median() {
+            return Arrays.stream(milliseconds).sorted().toArray()[milliseconds.length / 2];
+        }
+
+        private void addCpu(int sign) {
+            clientMs += sign * ProcessHandle.current().info().totalCpuDuration().orElseThrow().toMillis();
+            serverMs += sign * SERVER.info().totalCpuDuration().orElseThrow().toMillis();
+        }
     }
 
     private TransactionCosts() {}

@@ -5,6 +5,7 @@ import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
+import java.util.stream.Stream;
 
 import org.apache.pulsar.client.admin.PulsarAdmin;
 import org.apache.pulsar.client.admin.PulsarAdminException;
@@ -169,7 +170,7 @@ final class Transactions {
             Producer<String> output = producer(client, System.getProperty("topic"));
             for (String value : List.of("committed", "open", "aborted")) {
                 input.send(value);
-                Transaction transaction = begin(client);
+                Transaction transaction = beginInCompany(client);
                 consumer.acknowledgeAsync(expect(consumer, value).get(0), transaction).get();
                 output.newMessage(transaction).value(value).send();
                 switch (value) {
@@ -179,6 +180,18 @@ final class Transactions {
                 }
             }
         }
+    }
+
+    /** So many others as the property {@code company} says begin at the same time and are committed: their records may share entries. */
+    private static Transaction beginInCompany(PulsarClient client) throws Exception {
+        var others = Stream.generate(() -> client.newTransaction().withTransactionTimeout(10, TimeUnit.MINUTES).build())
+                .limit(Long.getLong("company", 0))
+                .toList();
+        Transaction transaction = begin(client);
+        for (var ended : others.stream().map(other -> other.thenCompose(Transaction::commit)).toList()) {
+            ended.get();
+        }
+        return transaction;
     }
 
     /** At another broker: commits what {@link #leave} left open. */

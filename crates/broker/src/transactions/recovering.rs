@@ -1,0 +1,65 @@
+//! How a coordinator comes to know what its log says.
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use ledger::Chain;
+use managed_ledger::Position;
+use topics::{TopicRequest, Unacked};
+use transactions::Coordinator;
+use transactions::coordinator::Record;
+use transactions::formats::transaction_log;
+
+use super::log_of;
+use super::record_log::{Found, RecordLog, place_of, position_of};
+use crate::serving::{Broker, Creation};
+
+/// With the entries that it does not need. Each record that it needs has one of its own by then: entries are forgotten whole.
+pub(super) async fn recover(
+    broker: &Broker,
+    id: u64,
+    max_active: Option<usize>,
+) -> Result<(RecordLog, Coordinator, Vec<Position>), BrokerError> {
+    let topic = log_of(id);
+    let Found { mut log, needed, last } = RecordLog::open(broker, &topic, transaction_log::CURSOR).await?;
+    let read = |entry: &[u8], at: &dyn std::fmt::Display| {
+        transaction_log::read(entry).map_err(|error| {
+            let message = format!("cannot understand record {at} of {topic}: {}", Chain(&error));
+            BrokerError::new(BrokerErrorKind::Metadata, message)
+        })
+    };
+    let newest = match &last {
+        Some(entry) => read(entry, &"at the end")?.iter().map(|record| record.newest).max(),
+        None => {
+            let properties = broker.ask_topic(&topic, Creation::Never, |reply| TopicRequest::Properties { reply });
+            properties.await?.get(transaction_log::NEWEST_PROPERTY).and_then(|newest| newest.parse().ok())
+        }
+    };
+    let (mut records, mut is_batched) = (Vec::new(), false);
+    for Unacked { entry, remaining } in &needed {
+        let mut of_entry = read(&entry.payload(), &entry.position)?;
+        is_batched |= of_entry.len() > 1;
+        if let Some(remaining) = remaining {
+            of_entry = transaction_log::needed(of_entry, remaining).collect();
+        }
+        records.extend(of_entry.into_iter().map(|record| (entry.position, record)));
+    }
+    let (mut core, mut forgotten) = replayed(Coordinator::new(id, max_active, newest), &records);
+    if is_batched {
+        let restated = core.restate();
+        tracing::info!(coordinator = id, records = restated.len(), "writing batched records again, one by one");
+        restated.iter().for_each(|record| log.write(transaction_log::write(record)));
+        let mut records = Vec::new();
+        for record in restated {
+            records.push((log.next().await?, record));
+        }
+        (core, forgotten) = replayed(Coordinator::new(id, max_active, core.newest()), &records);
+        forgotten.splice(..0, needed.iter().map(|old| old.entry.position));
+    }
+    Ok((log, core, forgotten))
+}
+
+/// With the records that it does not need.
+fn replayed(mut core: Coordinator, records: &[(Position, Record)]) -> (Coordinator, Vec<Position>) {
+    let forgotten = records.iter().flat_map(|(position, record)| core.replay(record.clone(), place_of(*position)));
+    let forgotten = forgotten.map(position_of).collect();
+    (core, forgotten)
+}
