@@ -61,6 +61,12 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Loads whose cost must grow no faster than they do: limits for many producers, many backlogs on one connection, holes
+    Cliffs {
+        /// Those of tests/e2e/cliffs.py
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
     /// 10 000 producers and 10 000 consumers on 1 000 topics over 200 connections: time to connect, memory of each
     Crowd,
     /// Whether the original's administration client makes the requests that `hulse admin` is tested with
@@ -151,6 +157,9 @@ fn main() -> ExitCode {
         }
         Command::Waiting { arguments } => {
             script("tests/e2e/waiting.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>())
+        }
+        Command::Cliffs { arguments } => {
+            script("tests/e2e/cliffs.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>())
         }
         Command::Million { messages } => script("tests/e2e/million.py", &["--messages", &messages.to_string()]),
         Command::Crowd => script("tests/e2e/crowd.py", &[]),
