@@ -211,7 +211,7 @@ fn a_read_of_a_striped_ledger_brings_many_entries() {
         views.iter().map(|view| view.header.entry.0).collect::<Vec<i64>>()
     };
     let bytes = cluster.bookies[0].stored(ledger, 0).unwrap().len();
-    assert_eq!(read(0, 79, usize::MAX), Vec::from_iter(0..69));
+    assert_eq!(read(0, 79, usize::MAX), Vec::from_iter(0..53));
     assert_eq!(read(47, 49, usize::MAX), [47, 48, 49]);
     assert_eq!((read(5, 49, 3 * bytes + 1), read(5, 49, 0)), (vec![5, 6, 7], vec![5]));
     cluster.kill(1);

@@ -99,10 +99,11 @@ impl<T> Lines<T> {
         let after = rest(&self.lines);
         self.is_last_rest_stale |= after < before && before == self.last_rest;
         // All senders may be told one after the other, so the others are not looked at each time.
-        self.last_rest = match std::mem::take(&mut self.is_last_rest_stale) {
-            true => self.lines.values().map(|line| line.pace.until()).max().unwrap_or_default(),
-            false => self.last_rest.max(after),
-        };
+        self.last_rest = self.last_rest.max(after);
+        let rests = || self.lines.values().map(|line| line.pace.until());
+        if std::mem::take(&mut self.is_last_rest_stale) && !rests().any(|until| until == self.last_rest) {
+            self.last_rest = rests().max().unwrap_or_default();
+        }
     }
 
     /// Whether the sender may pass this on now, which is charged then. If not, it is to be given to [`Self::hold`].

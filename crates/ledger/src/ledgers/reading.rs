@@ -14,7 +14,7 @@ use crate::LedgerError;
 use crate::requests::Requests;
 
 /// So many entries of a striped ledger are asked for at once, wave after wave: the first entry may be far smaller than the others.
-const STRIPED_WAVES: [usize; 3] = [4, 16, 48];
+const STRIPED_WAVES: [usize; 3] = [4, 16, 32];
 
 impl Ledgers {
     /// Reads entries `first..=last`, in order and without gaps, as many as fit into `max_bytes` but at least one. Payloads are
@@ -55,12 +55,14 @@ impl Ledgers {
         for wave in STRIPED_WAVES {
             let sizes = || entries.iter().map(|entry| entry.bytes().len());
             let mut room = max_bytes.saturating_sub(sizes().sum());
-            let count = wave.min(room / sizes().max().unwrap_or(1));
+            let largest = sizes().max().unwrap_or(1);
+            let count = wave.min(room / largest);
             let first = entries[0].header.entry.0 + entries.len() as i64;
             let wanted = (first..=last.0).take(count).map(EntryId);
             let mut requests = Requests::new();
             for entry in wanted.clone() {
-                requests.push(async move { (entry, self.read_replicas(ledger, layout, (entry, entry), 0).await) });
+                requests
+                    .push(async move { (entry, self.read_replicas(ledger, layout, (entry, entry), largest).await) });
             }
             let mut arrived = BTreeMap::new();
             for entry in wanted {

@@ -180,6 +180,10 @@ impl Topic {
         match look {
             Look::Entry { reply } => drop(reply.send(Ok(entries.next()))),
             Look::First(look) => self.first_message_read(look, entries.next().as_ref(), turn),
+            Look::Unacked { cursor, reply } if self.ledger.mark_delete(cursor).is_none() => {
+                let message = format!("a subscription of topic {} was deleted while it was read", self.name);
+                drop(reply.send(Err(BrokerError::new(BrokerErrorKind::SubscriptionNotFound, message))));
+            }
             Look::Unacked { cursor, reply } => {
                 let behind = entries.as_slice().last().map(|last| last.position.next_entry());
                 let unacked = entries.filter(|entry| !self.ledger.is_acked(cursor, entry.position));
