@@ -4,6 +4,7 @@ import argparse
 import contextlib
 import pathlib
 import tempfile
+import time
 
 import wire
 from hulse import Server
@@ -21,9 +22,10 @@ def frame(kind, body, rest=b""):
     return NUMBER.pack(4 + len(command) + len(rest)) + NUMBER.pack(len(command)) + command + rest
 
 
-def wait_for(connection, kind, count):
+def wait_for(connection, kind, count, pause_seconds=0):
     while count > 0:
         count -= len(frames(connection, kind))
+        time.sleep(pause_seconds)
 
 
 def ask_all(connection, count, request, answer, answers_each=1):
@@ -64,7 +66,7 @@ def passing(_, connection, count, measured):
 
 
 def backlogs(server, connection, count, measured):
-    """topics, each with 100 KB on the disk, are read over one connection"""
+    """topics, each with 100 KB on the disk, are read over one connection that is slower than the disk"""
     topic_of = "persistent://public/default/t{}".format
     subscribe = lambda number: frame(
         wire.SUBSCRIBE, field(1, topic_of(number)) + field(2, "s") + field(3, 0) + field(4, number) + field(5, number)
@@ -74,7 +76,7 @@ def backlogs(server, connection, count, measured):
     ask_all(connection, count, lambda number: send(number) * BACKLOG, wire.SEND_RECEIPT, BACKLOG)
     with measured():
         connection.socket.sendall(b"".join(frame(wire.FLOW, field(1, number) + field(2, BACKLOG)) for number in range(count)))
-        wait_for(connection, wire.MESSAGE, count * BACKLOG)
+        wait_for(connection, wire.MESSAGE, count * BACKLOG, pause_seconds=0.003)
 
 
 def holes(server, _, count, measured):
@@ -94,7 +96,7 @@ def holes(server, _, count, measured):
         assert client.stats()["msgBacklog"] == count
 
 
-CASES = {limits: 10_000, passing: 5000, backlogs: 1000, holes: 10_000}
+CASES = {limits: 10_000, passing: 5000, backlogs: 2000, holes: 10_000}
 
 
 def play(case, count):

@@ -46,14 +46,16 @@ def payload(index):
 def test_producers_are_kept_out_until_consumers_have_caught_up(configured, quota, settings, policy):
     server = configured(backlogQuotaCheckIntervalInSeconds="1", **settings)
     set_quota(server, quota, policy)
-    client = pulsar.Client(server.url, operation_timeout_seconds=2)
+    # A producer that is about to reconnect just when its operation time-out has passed since its creation never does so: 30 s are far off.
+    client, impatient = pulsar.Client(server.url), pulsar.Client(server.url, operation_timeout_seconds=2)
     consumer = client.subscribe("quota", "slow", receiver_queue_size=100)
     producer = client.create_producer("quota", batching_enabled=False, send_timeout_millis=0)
     for index in range(12):
         producer.send(payload(index))
     until(lambda: not stats(server)["publishers"], what="the producer to be disconnected")
     with pytest.raises(REFUSALS[policy]):
-        client.create_producer("quota")
+        impatient.create_producer("quota")
+    impatient.close()
 
     answers = []
     producer.send_async(payload(12), lambda result, _: answers.append(result))
