@@ -217,6 +217,14 @@ mod tests {
     #[test]
     fn a_dropped_watch_is_forgotten() {
         let watchers = Watchers::default();
+        drop(watchers.watch("/a"));
+        watchers.publish(&[created(1)]);
+        assert!(watchers.state.lock().queues.values().all(Vec::is_empty));
+    }
+
+    #[test]
+    fn dropped_watches_are_forgotten_without_events_too() {
+        let watchers = Watchers::default();
         (0..100).for_each(|number| drop(watchers.watch(&format!("/a/{number}"))));
         assert_eq!(watchers.state.lock().queues.keys().collect::<Vec<_>>(), ["/a/99"]);
     }
