@@ -35,4 +35,4 @@ pub use self::producing::{
     SHADOW_SOURCE,
 };
 pub use self::shard::{Ground, ShardThread, run_shard, start_shard};
-pub use self::topic::{Env, ProducerNames, PublishLatencies, Retired};
+pub use self::topic::{Env, ProducerNames, PublishLatencies, Retired, place, position_of};

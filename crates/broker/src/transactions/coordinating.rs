@@ -7,12 +7,12 @@ use broker_types::BrokerError;
 use pulsar_proto::TopicName;
 use pulsar_proto::transaction::TxnId;
 use tokio::sync::{mpsc, oneshot};
-use topics::TopicRequest;
+use topics::{TopicRequest, place, position_of};
 use transactions::Coordinator;
 use transactions::coordinator::{Effect, Event, Participant, Refusal, Request, RequestId, Status, Step};
 use transactions::formats::transaction_log;
 
-use super::record_log::{RecordLog, place_of, position_of};
+use super::record_log::RecordLog;
 use super::recovering::recover;
 use super::{ActiveTransaction, CoordinatorStats, log_of};
 use crate::serving::{Broker, Creation};
@@ -102,7 +102,7 @@ impl Coordinating {
             // No order matters. None of them loses anything when it is dropped.
             let event = tokio::select! {
                 written = self.log.next() => match written {
-                    Ok(position) => Event::Written(place_of(position)),
+                    Ok(position) => Event::Written(place(position)),
                     Err(error) => {
                         tracing::info!(coordinator = self.id, %error, "coordinator of transactions ends: it begins anew when somebody asks for it");
                         break;

@@ -147,14 +147,6 @@ impl RecordLog {
     }
 }
 
-pub(super) fn place_of(position: Position) -> transactions::Position {
-    transactions::Position::new(position.ledger.0, position.entry.0)
-}
-
-pub(super) fn position_of(place: transactions::Position) -> Position {
-    Position::new(place.ledger, place.entry)
-}
-
 fn reader(topic: &TopicName, cursor: &str, outbox: &Arc<Outbox>) -> NewConsumer {
     NewConsumer {
         topic: topic.clone(),

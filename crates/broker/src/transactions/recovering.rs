@@ -3,13 +3,13 @@
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::Chain;
 use managed_ledger::Position;
-use topics::{TopicRequest, Unacked};
+use topics::{TopicRequest, Unacked, place, position_of};
 use transactions::Coordinator;
 use transactions::coordinator::Record;
 use transactions::formats::transaction_log;
 
 use super::log_of;
-use super::record_log::{Found, RecordLog, place_of, position_of};
+use super::record_log::{Found, RecordLog};
 use crate::serving::{Broker, Creation};
 
 /// With the entries that it does not need. Each record that it needs has one of its own by then: entries are forgotten whole.
@@ -59,7 +59,7 @@ pub(super) async fn recover(
 
 /// With the records that it does not need.
 fn replayed(mut core: Coordinator, records: &[(Position, Record)]) -> (Coordinator, Vec<Position>) {
-    let forgotten = records.iter().flat_map(|(position, record)| core.replay(record.clone(), place_of(*position)));
+    let forgotten = records.iter().flat_map(|(position, record)| core.replay(record.clone(), place(*position)));
     let forgotten = forgotten.map(position_of).collect();
     (core, forgotten)
 }

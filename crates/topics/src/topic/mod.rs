@@ -56,7 +56,7 @@ use crate::moves::MoveEnd;
 use crate::outbound::{OutboundBudget, Outboxes};
 
 pub(crate) use self::followers::compaction::ReadsCompacted;
-pub(crate) use self::followers::transactions::{place, position_of};
+pub use self::followers::transactions::{place, position_of};
 pub use self::idleness::Retired;
 pub(crate) use self::log::TopicLog;
 pub(crate) use self::pending_acks::Holds;

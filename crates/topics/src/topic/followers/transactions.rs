@@ -114,11 +114,13 @@ impl Transactions {
     }
 }
 
-pub(crate) fn place(position: Position) -> transactions::Position {
+/// A position as the cores of transactions know it.
+pub fn place(position: Position) -> transactions::Position {
     transactions::Position::new(position.ledger.0, position.entry.0)
 }
 
-pub(crate) fn position_of(place: transactions::Position) -> Position {
+/// The inverse of [`place`].
+pub fn position_of(place: transactions::Position) -> Position {
     Position::new(place.ledger, place.entry)
 }
 
