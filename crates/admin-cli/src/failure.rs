@@ -1,6 +1,6 @@
 //! Why a verb did not do what it was asked for.
 
-use https::StatusCode;
+use http_client::StatusCode;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
@@ -11,7 +11,7 @@ pub(crate) enum Failure {
     #[error("{reason}")]
     Refused { status: StatusCode, reason: String },
     #[error(transparent)]
-    Request(#[from] https::RequestError),
+    Request(#[from] http_client::RequestError),
     #[error(transparent)]
     Conf(#[from] client::ConfError),
     #[error(transparent)]

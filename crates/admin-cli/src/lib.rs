@@ -40,14 +40,14 @@ pub fn run(arguments: &[String]) -> ExitCode {
     let mut out = String::new();
     let done = serve(arguments, &mut out);
     if !out.is_empty() {
-        tools::say(out.strip_suffix('\n').unwrap_or(&out));
+        cli_tools::say(out.strip_suffix('\n').unwrap_or(&out));
     }
     let Err(failure) = done else { return ExitCode::SUCCESS };
-    tools::complain(&match &failure {
+    cli_tools::complain(&match &failure {
         // As the original: scripts look for the second line.
         Failure::Refused { reason, .. } => format!("{reason}\n\nReason: {reason}"),
         Failure::Usage(_) => format!("hulse admin: {failure}\n`--help` behind a group or a verb tells more"),
-        _ => format!("hulse admin: {}", tools::chain(&failure)),
+        _ => format!("hulse admin: {}", cli_tools::chain(&failure)),
     });
     ExitCode::FAILURE
 }

@@ -1,6 +1,6 @@
 //! Stored messages, as the answers of a server hold them and as the original prints them.
 
-use https::HeaderMap;
+use http_client::HeaderMap;
 use pulsar_proto::batch::BatchReader;
 use serde_json::{Map, Value, json};
 

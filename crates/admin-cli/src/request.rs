@@ -80,7 +80,7 @@ impl Order {
         let place = template.split_once("={").and_then(|(name, place)| Some((name, place.strip_suffix('}')?)));
         match place.and_then(|(name, place)| Some((name, self.values.get(place)?.as_array()?))) {
             Some((name, items)) => {
-                items.iter().map(|item| format!("{name}={}", https::escaped(&plain(item)))).collect()
+                items.iter().map(|item| format!("{name}={}", http_client::escaped(&plain(item)))).collect()
             }
             None => self.filled(template).into_iter().collect(),
         }
@@ -123,8 +123,8 @@ impl Order {
             },
             // Servers undo this once more than they undo escapes.
             "subscription" | "sub" if self.values.contains_key("namespace") => Some(encode_form(self.text(name))),
-            "subscription" => Some(https::escaped(&encode_form(self.text(name)))),
-            _ => Some(https::escaped(&plain(self.values.get(name)?))),
+            "subscription" => Some(http_client::escaped(&encode_form(self.text(name)))),
+            _ => Some(http_client::escaped(&plain(self.values.get(name)?))),
         }
     }
 

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use client::Credentials;
-use https::header::HeaderValue;
-use https::{Answer, HeaderMap, Limits, Method, RequestError, StatusCode, header};
+use http_client::header::HeaderValue;
+use http_client::{Answer, HeaderMap, Limits, Method, RequestError, StatusCode, header};
 use serde_json::Value;
 use tls::ClientTls;
 
@@ -116,7 +116,7 @@ impl Remote {
         let method = Method::from_bytes(request.method.as_bytes()).expect("the table has methods of HTTP");
         let body = request.body.clone().unwrap_or_default();
         let limits = Limits { time: self.timeout, answer_bytes: MAX_ANSWER_BYTES };
-        Ok(https::send(https::Request { method, url, headers, body }, limits, self.tls.as_ref()).await?)
+        Ok(http_client::send(http_client::Request { method, url, headers, body }, limits, self.tls.as_ref()).await?)
     }
 }
 

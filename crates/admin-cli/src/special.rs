@@ -463,7 +463,8 @@ impl<S: Server> Work<'_, S> {
     async fn delete_cluster(&mut self) -> Result<(), Failure> {
         if self.order.is("all") {
             for tenant in self.strings("/tenants").await? {
-                self.send("DELETE", format!("/admin/v2/tenants/{}?force=true", https::escaped(&tenant)), None).await?;
+                self.send("DELETE", format!("/admin/v2/tenants/{}?force=true", http_client::escaped(&tenant)), None)
+                    .await?;
             }
         }
         self.send("DELETE", self.order.path("/clusters/{cluster}"), None).await.map(|_| ())

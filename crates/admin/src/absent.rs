@@ -3,7 +3,7 @@
 
 use std::future::{Ready, ready};
 
-use access::{Access, PolicyName, Right, TopicOperation};
+use authorization::{Access, PolicyName, Right, TopicOperation};
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::json;

@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use access::Caller;
+use authorization::Caller;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use http_port::Change;
+use http_server::Change;
 
 use crate::Admin;
 use crate::elsewhere::Elsewhere;

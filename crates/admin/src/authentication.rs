@@ -3,16 +3,16 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use access::Caller;
+use authentication::{Authenticator, Identity, OwnName, Presented, Refused};
+use authorization::Caller;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http_port::Remote;
+use http_server::Remote;
 use hyper::ext::ReasonPhrase;
-use identity::{Authenticator, Identity, OwnName, Presented, Refused};
 use tracing::info;
 
 use crate::{Admin, audit};

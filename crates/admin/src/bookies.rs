@@ -1,6 +1,6 @@
 //! Bookies of the cluster, and where they stand.
 
-use access::Right;
+use authorization::Right;
 use axum::extract::{Path, State};
 use broker::door::BookieInfo;
 use serde::Deserialize;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use access::Right;
+use authorization::Right;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use access::{BrokerOperation as Do, Right};
+use authorization::{BrokerOperation as Do, Right};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;

@@ -1,6 +1,6 @@
 //! Clusters: their URLs, kept for tools; nothing connects to other clusters yet, so what would need that is refused.
 
-use access::Right;
+use authorization::Right;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;

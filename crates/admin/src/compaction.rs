@@ -1,6 +1,6 @@
 //! Compaction of topics: begun with PUT, watched with GET.
 
-use access::{Right, TopicOperation};
+use authorization::{Right, TopicOperation};
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::json;

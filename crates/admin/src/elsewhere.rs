@@ -7,7 +7,7 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use broker::door::WebAddress;
-use http_port::Remote;
+use http_server::Remote;
 
 use crate::reply::Refusal;
 

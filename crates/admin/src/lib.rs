@@ -60,7 +60,7 @@ use websocket::WebSockets;
 use self::rights::Routes;
 
 pub use authentication::Authentication;
-pub use http_port::{Limits, Listener};
+pub use http_server::{Limits, Listener};
 pub use metrics::Sample;
 
 /// What the HTTP door stands on.
@@ -151,7 +151,7 @@ impl Admin {
 
 /// Answers requests until `stop` resolves; those under way are answered first.
 pub async fn serve(listeners: Vec<Listener>, limits: Limits, admin: Admin, stop: impl Future<Output = ()>) {
-    http_port::serve(listeners, limits, service(admin), stop).await;
+    http_server::serve(listeners, limits, service(admin), stop).await;
 }
 
 /// What is served below `/admin/v2/persistent` and `/admin/v2/non-persistent`.

@@ -1,6 +1,6 @@
 //! Lookup over HTTP.
 
-use access::{NamespaceOperation, Right, TopicOperation};
+use authorization::{NamespaceOperation, Right, TopicOperation};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use broker::BrokerErrorKind as Kind;

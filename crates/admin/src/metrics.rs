@@ -12,7 +12,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use access::Right;
+use authentication::Authenticator;
+use authorization::Right;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
@@ -22,7 +23,6 @@ use broker::stats::{
     ConsumerMetrics, MetricsDetail, PUBLISH_US, Publishes, QuotaChecks, SubscriptionMetrics, TopicMetrics,
 };
 use bytes::Bytes;
-use identity::Authenticator;
 
 use crate::Admin;
 use crate::rights::{Routes, get};

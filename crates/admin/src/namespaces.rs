@@ -1,6 +1,6 @@
 //! Namespaces: made, listed, deleted, and what is done to all their topics. Their policies are in `policies`.
 
-use access::{Access, Caller, NamespaceOperation as Do, PolicyName, Right, TenantOperation, TopicOperation};
+use authorization::{Access, Caller, NamespaceOperation as Do, PolicyName, Right, TenantOperation, TopicOperation};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;

@@ -8,11 +8,11 @@ use broker::door::{ClientOptions, Errand, NamespaceName, Neighbours, TopicName};
 use broker::stats::StatsDetail;
 use broker::{BrokerError, BrokerErrorKind as Kind};
 use bytes::Bytes;
-use https::escaped;
+use http_client::escaped;
 use serde_json::{Value, json};
 
 /// How long another broker may take, and its largest answer: the statistics of a topic with many consumers.
-const LIMITS: https::Limits = https::Limits { time: Duration::from_secs(30), answer_bytes: 64 << 20 };
+const LIMITS: http_client::Limits = http_client::Limits { time: Duration::from_secs(30), answer_bytes: 64 << 20 };
 
 /// Other brokers, of whichever make, over HTTP.
 pub(crate) struct OverHttp {
@@ -103,7 +103,7 @@ impl OverHttp {
     pub(crate) async fn ask(&self, url: &str, method: Method, path: &str, body: Value) -> Result<Value, BrokerError> {
         let address = format!("{}{path}", url.trim_end_matches('/'));
         let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
-        let mut request = https::Request { method, body, ..https::Request::get(&address) };
+        let mut request = http_client::Request { method, body, ..http_client::Request::get(&address) };
         request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let shown = self.options.credentials.authorization().await.map_err(|error| {
             BrokerError::new(Kind::Unknown, format!("cannot show the broker at {url} who asks: {}", because(&error)))
@@ -111,8 +111,8 @@ impl OverHttp {
         if let Some(shown) = shown.and_then(|shown| HeaderValue::from_str(&shown).ok()) {
             request.headers.insert(header::AUTHORIZATION, shown);
         }
-        let answer = https::send(request, LIMITS, self.options.tls.as_ref()).await;
-        let https::Answer { status, body, .. } = answer.map_err(|error| {
+        let answer = http_client::send(request, LIMITS, self.options.tls.as_ref()).await;
+        let http_client::Answer { status, body, .. } = answer.map_err(|error| {
             BrokerError::new(Kind::ServiceNotReady, format!("the broker at {url} does not answer: {}", because(&error)))
         })?;
         let value = if body.is_empty() { Some(Value::Null) } else { serde_json::from_slice(&body).ok() };

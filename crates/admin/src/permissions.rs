@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use access::{Caller, NamespaceOperation as Do, Right};
+use authorization::{Caller, NamespaceOperation as Do, Right};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;

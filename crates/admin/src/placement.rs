@@ -1,6 +1,6 @@
 //! Where namespaces are served and stored: isolation policies, failure domains, affinity groups, and the splitting of bundles.
 
-use access::{Access, Caller, PolicyName, Right, TenantOperation};
+use authorization::{Access, Caller, PolicyName, Right, TenantOperation};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;

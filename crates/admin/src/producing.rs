@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use access::{Caller, Right, TopicOperation};
+use authorization::{Caller, Right, TopicOperation};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -79,7 +79,7 @@ async fn produce(
     State(admin): State<Admin>,
     found: Found,
     caller: Option<Extension<Caller>>,
-    client: Option<Extension<http_port::Client>>,
+    client: Option<Extension<http_server::Client>>,
     body: Body,
 ) -> Answer {
     let bad = |reason: String| Refusal::new(StatusCode::BAD_REQUEST, reason);

@@ -1,6 +1,6 @@
 //! Resource groups, and which one a namespace is in.
 
-use access::{Access, PolicyName, Right};
+use authorization::{Access, PolicyName, Right};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;

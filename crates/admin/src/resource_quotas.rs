@@ -1,6 +1,6 @@
 //! Resource quotas: the default one, and those of bundles.
 
-use access::Right::SuperUser;
+use authorization::Right::SuperUser;
 use axum::extract::State;
 use broker::door::Bundle;
 

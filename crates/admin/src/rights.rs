@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use access::{Caller, Denied, Right, TenantOperation};
+use authorization::{Caller, Denied, Right, TenantOperation};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::handler::Handler;

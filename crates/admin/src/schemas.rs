@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use access::{Right, TopicOperation};
+use authorization::{Right, TopicOperation};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;

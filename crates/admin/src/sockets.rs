@@ -6,13 +6,13 @@
 use std::future::pending;
 use std::time::{Duration, SystemTime};
 
-use access::{Caller, Right, TopicOperation};
+use authentication::Identity;
+use authorization::{Caller, Right, TopicOperation};
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::{FromRequestParts, Query, State};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use broker::door::{Broker, NotLetIn, Object, TopicName};
-use identity::Identity;
 use tokio::sync::watch;
 use websocket::{Parameters, Refused, Visit, WebSockets};
 

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use access::{Caller, Right, TopicOperation as Do};
+use authorization::{Caller, Right, TopicOperation as Do};
 use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};

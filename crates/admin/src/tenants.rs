@@ -1,6 +1,6 @@
 //! Tenants.
 
-use access::{Right, TenantOperation as Do};
+use authorization::{Right, TenantOperation as Do};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use access::{Access, NamespaceOperation as Of, PolicyName, Right, TopicOperation as Do};
+use authorization::{Access, NamespaceOperation as Of, PolicyName, Right, TopicOperation as Do};
 use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use access::{Caller, Right, TopicOperation};
+use authorization::{Caller, Right, TopicOperation};
 use axum::extract::{Extension, FromRequestParts, Path};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
@@ -12,7 +12,7 @@ use broker::door::{
 };
 use broker::stats::LogStats;
 use broker::{BrokerError, BrokerErrorKind as Kind};
-use https::escaped;
+use http_client::escaped;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 

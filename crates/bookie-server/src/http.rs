@@ -27,7 +27,7 @@ use axum::response::Response;
 use axum::routing::any;
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgersRoot};
 use bytes::Bytes;
-use http_port::{Change, Limits, Listener, Remote};
+use http_server::{Change, Limits, Listener, Remote};
 use metadata::MetadataStore;
 use tls::ServerTls;
 use tokio::net::TcpListener;
@@ -114,7 +114,7 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
     let pages = pages.layer(middleware::from_fn(note));
-    http_port::serve_router(vec![Listener { socket, tls }], Limits::default(), pages, Box::pin(stop)).await;
+    http_server::serve_router(vec![Listener { socket, tls }], Limits::default(), pages, Box::pin(stop)).await;
 }
 
 /// Notes every request that is to change something.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use access::Authorization;
+use authorization::Authorization;
 use policies::effective::DelayedDelivery;
 use policies::{BacklogQuota, Defaults, Effective, InactiveTopicDeleteMode, InactiveTopicPolicies};
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rates::{Limit, Rate, Rates};
+use rate_limit::{Limit, Rate, Rates};
 
 /// What the broker is set to, for topics whose namespace does not say, and for all of them together.
 #[derive(Clone, Copy, Debug)]

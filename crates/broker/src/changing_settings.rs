@@ -154,7 +154,7 @@ impl Broker {
 
 #[cfg(test)]
 mod tests {
-    use rates::Rate;
+    use rate_limit::Rate;
 
     use super::*;
 

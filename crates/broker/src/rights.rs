@@ -1,6 +1,6 @@
 //! Whether somebody may do what he asks for: loads what the decision takes, and tells when it may have become another.
 
-use access::{Caller, Denied, Facts, Right};
+use authorization::{Caller, Denied, Facts, Right};
 use broker_types::{BrokerError, is_system, since_start};
 use pulsar_proto::{NamespaceName, TopicName};
 use tokio::sync::watch;

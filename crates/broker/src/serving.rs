@@ -22,7 +22,7 @@ use parking_lot::{Mutex, RwLock};
 use policies::events::CHANGE_EVENTS;
 use policies::{IsolationPolicies, PartitionedTopicMetadata, PersistencePolicies};
 use pulsar_proto::{NamespaceName, TopicName};
-use rates::{Attempts, Rate};
+use rate_limit::{Attempts, Rate};
 use schemas::SchemaRegistry;
 use tenancy::{Changed, ClusterUrls, NamespaceEphemeralData, Owner, OwnershipShell, Tenancy, TenancyLimits};
 use tokio::runtime::RuntimeMetrics;

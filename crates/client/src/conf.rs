@@ -106,7 +106,7 @@ impl ClientConf {
 
     /// What a file holds; the number of the first line that means nothing as the error.
     pub fn parse(bytes: &[u8]) -> Result<Self, usize> {
-        Ok(ClientConf { values: properties::parse(bytes)?.into_iter().collect() })
+        Ok(ClientConf { values: java_properties::parse(bytes)?.into_iter().collect() })
     }
 
     /// What an option says counts more than the file. `None`: the option was not given.

@@ -65,7 +65,7 @@ pub enum CredentialsError {
     #[error("{from} is no key of a client: expected JSON with client_id and client_secret")]
     Key { from: String },
     #[error("cannot get a token from the issuer {issuer}")]
-    Issuer { issuer: String, source: Arc<https::RequestError> },
+    Issuer { issuer: String, source: Arc<http_client::RequestError> },
     #[error("the issuer {issuer} gave no token: {reason}")]
     Refused { issuer: String, reason: String },
 }

@@ -64,11 +64,11 @@ async fn serve(keys: &Keys, operator: Operator) -> Result<(), AnyError> {
     };
     let web = doors.serve(http::auto_recovery_pages(pages.clone()), http::auto_recovery_metrics(pages))?;
 
-    tools::say(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
-    tools::say(&format!("  recovery  {}", identity.id));
-    tools::say(&format!("  metadata  {}", site.metadata));
+    cli_tools::say(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
+    cli_tools::say(&format!("  recovery  {}", identity.id));
+    cli_tools::say(&format!("  metadata  {}", site.metadata));
     if let Some(address) = web.address {
-        tools::say(&format!("  admin     http://{address}/api/v1/autorecovery/status"));
+        cli_tools::say(&format!("  admin     http://{address}/api/v1/autorecovery/status"));
     }
 
     let signal = operator.ends_it().await;

@@ -100,7 +100,7 @@ pub(crate) fn run(args: &Args) -> Result<(), AnyError> {
     let copied = copy(root, &target, &mut meter)?;
     meter.end();
     let seconds = now().duration_since(began).as_secs_f64();
-    tools::say(&format!(
+    cli_tools::say(&format!(
         "copied `{}` to `{}`: {} in {seconds:.1} s",
         root.display(),
         target.display(),
@@ -128,7 +128,7 @@ fn copy(root: &Path, target: &Path, meter: &mut Meter) -> Result<u64, AnyError> 
                         std::thread::sleep(Duration::from_millis(50));
                     }
                     Err(error @ OrderError::NobodyListens { .. }) => {
-                        return Err(format!("{}: {in_use}", tools::chain(&error)).into());
+                        return Err(format!("{}: {in_use}", cli_tools::chain(&error)).into());
                     }
                     copied => return Ok(copied?),
                 }

@@ -124,7 +124,7 @@ pub(crate) fn explain_absent(values: &Values) {
 
 async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyError> {
     let site = Site::of(keys)?;
-    let remote = remote_config(keys).map_err(|error| tools::chain(&error));
+    let remote = remote_config(keys).map_err(|error| cli_tools::chain(&error));
     if keys.auto_recovery_daemon_enabled {
         remote.as_ref().map_err(String::clone)?;
     }
@@ -219,11 +219,11 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
     let web = web.serve(http::bookie_pages(pages.clone()), http::bookie_metrics(pages))?;
     life.is_ready.store(true, Ordering::Relaxed);
 
-    tools::say(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
-    tools::say(&format!("  bookie    {} at {}:{}", identity.id, identity.host, address.port()));
-    tools::say(&format!("  metadata  {}", site.metadata));
+    cli_tools::say(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
+    cli_tools::say(&format!("  bookie    {} at {}:{}", identity.id, identity.host, address.port()));
+    cli_tools::say(&format!("  metadata  {}", site.metadata));
     if let Some(address) = web.address {
-        tools::say(&format!("  admin     http://{address}/api/v1/bookie/state"));
+        cli_tools::say(&format!("  admin     http://{address}/api/v1/bookie/state"));
     }
 
     // Either ends the process; what the other one would have said does not matter any more.

@@ -52,7 +52,7 @@ pub(crate) fn text<T: CommandFactory>(args: Args) -> String {
 }
 
 fn next(mut command: clap::Command, words: &[String]) -> Vec<String> {
-    let words = tools::called_as(words.iter().map(Into::into));
+    let words = cli_tools::called_as(words.iter().map(Into::into));
     let words: Vec<String> = words.into_iter().skip(1).filter_map(|word| word.into_string().ok()).collect();
     command.build();
     for (at, word) in words.iter().enumerate() {

@@ -66,7 +66,7 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
         }
         Command::Explain { key } => config::explain(&key)?,
     };
-    tools::say(&text);
+    cli_tools::say(&text);
     Ok(())
 }
 
@@ -75,7 +75,7 @@ impl Given {
     fn read(&self) -> Result<Values, AnyError> {
         let values = Values::read(self.process, self.conf.as_deref(), &self.sets)?;
         for warning in values.warnings() {
-            tools::complain(&format!("warning: {warning}"));
+            cli_tools::complain(&format!("warning: {warning}"));
         }
         Ok(values)
     }

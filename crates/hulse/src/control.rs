@@ -148,7 +148,7 @@ async fn answer(
     };
     let answer = match copy(&mut connection, data, target, stopped).await {
         Ok(copied) => format!("done {copied}\n"),
-        Err(error) => format!("failed {}\n", tools::chain(&error).replace('\n', " ")),
+        Err(error) => format!("failed {}\n", cli_tools::chain(&error).replace('\n', " ")),
     };
     tokio::time::timeout(ORDER_TIME, connection.write_all(answer.as_bytes())).await?
 }
@@ -202,7 +202,7 @@ async fn copy(
     let result = result.unwrap_or_else(|_| Err(failed(io::Error::other("the thread that copies panicked"))));
     match &result {
         Ok(bytes) => info!(target = %target.display(), bytes, "copied the data"),
-        Err(error) => info!(target = %target.display(), error = tools::chain(error), "the data were not copied"),
+        Err(error) => info!(target = %target.display(), error = cli_tools::chain(error), "the data were not copied"),
     }
     result
 }

@@ -127,7 +127,7 @@ mod tests {
         match (dial(&values), expected) {
             (Ok(uses_tls), Ok(expected)) => assert_eq!(uses_tls, expected, "{sets}"),
             (Err(error), Err(expected)) => {
-                let said = tools::chain(&error);
+                let said = cli_tools::chain(&error);
                 assert!(said.contains(expected), "{said}");
             }
             (found, _) => panic!("{sets}: {found:?}"),

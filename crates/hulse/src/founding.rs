@@ -142,7 +142,7 @@ async fn found(args: Args) -> Result<(), AnyError> {
     broker::found_cluster(&*local, shared.clone(), &cluster).await?;
     local.close().await;
     shared.close().await;
-    tools::say(&format!("cluster `{}` is set up in {address}", cluster.name));
+    cli_tools::say(&format!("cluster `{}` is set up in {address}", cluster.name));
     Ok(())
 }
 

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use admin::{Admin, Sample, Settings};
+use authentication::BadSettings;
 use broker::{Broker, BrokerConfig, Changes, ChangingSettings, Listener, TransactionsConfig};
 use client::{Client, ClientOptions, UrlError};
-use identity::BadSettings;
 use managed_ledger::Context;
-use native::{ConnectionLimits, NativeConfig, NativeDoor, Port};
+use pulsar_listener::{ConnectionLimits, NativeConfig, NativeDoor, Port};
 use thiserror::Error;
 use tls::ServerTls;
 use tokio::sync::oneshot;
@@ -44,7 +44,7 @@ pub(crate) struct Ports {
     further_web: Vec<(TcpListener, Option<ServerTls>)>,
     web_limits: admin::Limits,
     max_half_open: Option<usize>,
-    texts: native::TextLimits,
+    texts: pulsar_listener::TextLimits,
     doorkeepers: Doorkeepers,
     /// What this broker shows to others.
     between_brokers: ClientOptions,
@@ -341,15 +341,15 @@ impl Front {
         let (url, web) = (&config.service_url, &config.web_service_url);
         let secured = config.service_url_tls.as_ref().filter(|secured| *secured != url);
         let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
-        tools::say(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
-        tools::say(&format!("  clients   {url}{secured}\n  REST      {web}\n  {more}"));
+        cli_tools::say(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
+        cli_tools::say(&format!("  clients   {url}{secured}\n  REST      {web}\n  {more}"));
         if let Some(address) = self.open_at {
-            tools::say(&format!("  WARNING   {address} is OPEN: {OPEN}"));
+            cli_tools::say(&format!("  WARNING   {address} is OPEN: {OPEN}"));
         }
-        tools::say(&format!("  try       curl {web}/admin/v2/brokers/health"));
+        cli_tools::say(&format!("  try       curl {web}/admin/v2/brokers/health"));
         // Test containers and scripts wait for this line of the original.
         let (_, port) = config.broker_id.rsplit_once(':').unwrap_or_default();
-        tools::say(&format!(
+        cli_tools::say(&format!(
             "messaging service is ready, bootstrap service port = {port}, broker url= {url}, cluster={}",
             config.cluster
         ));

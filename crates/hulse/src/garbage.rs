@@ -81,7 +81,7 @@ async fn collect(
         // As after a start whose metadata were given up together with the log.
         Ok(_) | Err(GarbageError::Empty) => {}
         Err(error) => {
-            warn!(error = tools::chain(&error), "ledgers that were deleted before the last stop are not collected")
+            warn!(error = cli_tools::chain(&error), "ledgers that were deleted before the last stop are not collected")
         }
     }
 }

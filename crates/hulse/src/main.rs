@@ -80,13 +80,13 @@ enum Command {
     #[command(disable_help_flag = true)]
     Admin(AdminArgs),
     /// Produce, consume or read a few messages, on any Pulsar server
-    Client(tools::client::Arguments),
+    Client(cli_tools::client::Arguments),
     /// Put load on any Pulsar server and measure it
     #[command(subcommand)]
-    Perf(tools::perf::Command),
+    Perf(cli_tools::perf::Command),
     /// Create and check the keys and tokens by which clients prove who they are
     #[command(subcommand)]
-    Tokens(tools::tokens::Command),
+    Tokens(cli_tools::tokens::Command),
     /// Look after bookies and ledgers with the commands of the original's `bookkeeper shell` (`hulse shell help`)
     #[command(disable_help_flag = true)]
     Shell(shell::Args),
@@ -106,7 +106,7 @@ struct AdminArgs {
 }
 
 fn main() -> ExitCode {
-    match Cli::parse_from(tools::long_options(tools::called_as(process_list::take_arguments()))).command {
+    match Cli::parse_from(cli_tools::long_options(cli_tools::called_as(process_list::take_arguments()))).command {
         Command::Standalone(args) => ended(standalone::run(args)),
         Command::Backup(args) => {
             logging::start_for_tool();
@@ -126,19 +126,19 @@ fn main() -> ExitCode {
         }
         Command::Client(arguments) => {
             logging::start_for_tool();
-            tools::client::run(arguments)
+            cli_tools::client::run(arguments)
         }
         Command::Perf(command) => {
             logging::start_for_tool();
-            tools::perf::run(command)
+            cli_tools::perf::run(command)
         }
-        Command::Tokens(command) => tools::tokens::run(&command),
+        Command::Tokens(command) => cli_tools::tokens::run(&command),
         Command::Shell(args) => {
             logging::start_for_tool();
             shell::run(args)
         }
         Command::Completion(args) => {
-            tools::say(&completion::text::<Cli>(args));
+            cli_tools::say(&completion::text::<Cli>(args));
             ExitCode::SUCCESS
         }
         Command::Config(command) => {
@@ -149,7 +149,7 @@ fn main() -> ExitCode {
             for (at, of) in config::Of::value_variants().iter().enumerate() {
                 let (process, rows) = (of.name(), of.rows());
                 let gap = if at == 0 { "" } else { "\n" };
-                if !tools::say(&format!("{gap}# hulse {process}\n{}", config::text(&rows).trim_end())) {
+                if !cli_tools::say(&format!("{gap}# hulse {process}\n{}", config::text(&rows).trim_end())) {
                     break;
                 }
             }
@@ -168,7 +168,7 @@ fn ended(result: Result<(), Box<dyn std::error::Error + Send + Sync>>) -> ExitCo
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tools::complain(&format!("hulse: {}", tools::chain(&*error)));
+            cli_tools::complain(&format!("hulse: {}", cli_tools::chain(&*error)));
             ExitCode::FAILURE
         }
     }

@@ -36,7 +36,7 @@ pub(crate) struct Log {
 impl Log {
     /// Starts logging. To be called before the first thread and the first large block.
     pub(crate) fn start(&self) {
-        heap::give_back_large_blocks();
+        allocator::give_back_large_blocks();
         logging::start(self.log_format);
     }
 }
@@ -74,7 +74,7 @@ async fn give_back_memory() {
     let (mut looked_at, mut given_back_at) = (Duration::ZERO, Duration::ZERO);
     while let Some(used) = samples::cpu_time() {
         if used - looked_at < QUIET && used - given_back_at > WORTH {
-            heap::give_back_free_pages();
+            allocator::give_back_free_pages();
             given_back_at = used;
         }
         looked_at = used;

@@ -93,7 +93,7 @@ async fn serve(Plan { keys, settings, store, ports }: Plan, operator: Operator) 
         None => None,
     };
     let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;
-    tools::say(&ready);
+    cli_tools::say(&ready);
 
     let signal = operator.ends_it().await;
     info!(signal, "stopping");

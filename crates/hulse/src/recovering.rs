@@ -133,11 +133,11 @@ impl Leaving for Departures {
         let nodes = UnderReplication::new(self.store.clone(), &self.root);
         let decommission =
             Decommission { catalog: self.catalog(), nodes, bookie: bookie.clone(), look_again: LOOK_AGAIN };
-        decommission.check().await.map_err(|error| tools::chain(&error))?;
+        decommission.check().await.map_err(|error| cli_tools::chain(&error))?;
         tokio::spawn(async move {
             match decommission.run(|left| info!(bookie = %decommission.bookie, left, "decommissioning")).await {
                 Ok(()) => info!(%bookie, "no ledger needs the bookie any more; its cookie may be deleted"),
-                Err(error) => warn!(%bookie, error = tools::chain(&error), "bookie is not decommissioned"),
+                Err(error) => warn!(%bookie, error = cli_tools::chain(&error), "bookie is not decommissioned"),
             }
         });
         Ok(())
@@ -151,15 +151,15 @@ async fn recover_all(
     bookie: &BookieId,
     delete_cookie: bool,
 ) -> Result<usize, String> {
-    let mut index = catalog.index().await.map_err(|error| tools::chain(&error))?;
+    let mut index = catalog.index().await.map_err(|error| cli_tools::chain(&error))?;
     let ledgers = index.remove(bookie).unwrap_or_default();
     for ledger in &ledgers {
-        if !locks.claim(*ledger).await.map_err(|error| tools::chain(&error))? {
+        if !locks.claim(*ledger).await.map_err(|error| cli_tools::chain(&error))? {
             return Err(format!("somebody else works on ledger {ledger}"));
         }
         let done = repairer.repair(*ledger, true).await;
-        locks.release(*ledger).await.map_err(|error| tools::chain(&error))?;
-        match done.map_err(|error| format!("ledger {ledger}: {}", tools::chain(&error)))?.outcome {
+        locks.release(*ledger).await.map_err(|error| cli_tools::chain(&error))?;
+        match done.map_err(|error| format!("ledger {ledger}: {}", cli_tools::chain(&error)))?.outcome {
             Outcome::Complete => {}
             outcome => return Err(format!("ledger {ledger} is left: {outcome:?}")),
         }
@@ -167,7 +167,7 @@ async fn recover_all(
     if delete_cookie {
         let path = catalog.root.cookie(bookie);
         match catalog.store.delete(&path, Expected::Any).await {
-            Err(error) if !error.is_not_found() => return Err(tools::chain(&error)),
+            Err(error) if !error.is_not_found() => return Err(cli_tools::chain(&error)),
             _ => {}
         }
     }

@@ -13,7 +13,7 @@ fn counter(name: &'static str, value: u64) -> Sample {
 }
 
 /// `host`: where clients reach this broker.
-pub(crate) fn connections(native: &native::NativeStats, host: &str) -> Vec<Sample> {
+pub(crate) fn connections(native: &pulsar_listener::NativeStats, host: &str) -> Vec<Sample> {
     // The original calls even what only grows a gauge here.
     let connection = |name, value| {
         let labels = vec![("broker", host.to_owned()), ("metric", "broker_connection".to_owned())];

@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 use std::process::ExitCode;
 
-use ::shell::{Console, Failure, Invocation, Settings};
 use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
+use bookie_shell::{Console, Failure, Invocation, Settings};
 
 use crate::config::{Of, Values};
 
@@ -19,7 +19,7 @@ pub(crate) fn run(args: Args) -> ExitCode {
     match serve(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err((text, code)) => {
-            tools::complain(&format!("hulse shell: {text}"));
+            cli_tools::complain(&format!("hulse shell: {text}"));
             ExitCode::from(code)
         }
     }
@@ -27,20 +27,20 @@ pub(crate) fn run(args: Args) -> ExitCode {
 
 /// What to say and what to exit with when it failed.
 fn serve(args: Args) -> Result<(), (String, u8)> {
-    let failed = |failure: Failure| (tools::chain(&failure), failure.exit_code());
+    let failed = |failure: Failure| (cli_tools::chain(&failure), failure.exit_code());
     let invocation = Invocation::parse(args.arguments).map_err(failed)?;
     let values = Values::read(Of::Bookie, invocation.conf.as_deref(), &invocation.sets);
-    let values = values.map_err(|error| (tools::chain(&error), 1))?;
+    let values = values.map_err(|error| (cli_tools::chain(&error), 1))?;
     let value_of = |key: &str| values.text(key).map(str::to_owned);
     let mut settings = Settings::parse(value_of).map_err(|error| failed(error.into()))?;
     if settings.bookie_id.is_none() && invocation.is_about_this_bookie() {
-        settings.bookie_id = Some(own_id(value_of).map_err(|error| (tools::chain(&error), 1))?);
+        settings.bookie_id = Some(own_id(value_of).map_err(|error| (cli_tools::chain(&error), 1))?);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| (format!("cannot start: {error}"), 1))?;
     let (mut out, mut input) = (std::io::stdout().lock(), std::io::stdin().lock());
     let mut console = Console { out: &mut out, input: &mut input };
-    match runtime.block_on(::shell::run(&invocation, &settings, &mut console)) {
+    match runtime.block_on(bookie_shell::run(&invocation, &settings, &mut console)) {
         // Whoever read has seen enough.
         Err(Failure::Console { source }) if source.kind() == ErrorKind::BrokenPipe => Ok(()),
         done => done.map_err(failed),

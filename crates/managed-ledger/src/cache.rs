@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use few::OnDemand;
 use pulsar_proto::{EntryFacts, entry_facts};
+use small_collections::OnDemand;
 
 use crate::entry::Entry;
 use crate::position::Position;

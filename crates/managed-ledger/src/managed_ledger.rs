@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::{AddDone, BookieError, EntryId, LedgerId};
-use few::{FewMap, OnDemand};
 use ledger::Chain;
 use pulsar_proto::entry_metadata::EntryPrefix;
+use small_collections::{FewMap, OnDemand};
 
 use crate::appender::{Answer, Appender};
 use crate::cache::{CacheBudget, EntryCache};

@@ -6,12 +6,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use authentication::{Identity, Presented};
 use bytes::Bytes;
-use http_port::Listener;
-use identity::{Identity, Presented};
+use connection_limit::{Replaced, Seat};
+use http_server::Listener;
 use pulsar_proto::proto::{CommandConnect, CommandError, ServerError};
 use pulsar_proto::{Command, NO_REQUEST};
-use seats::{Replaced, Seat};
 use tls::ServerTls;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rates::{TALLY_WINDOW, Tallies, Tally};
+use rate_limit::{TALLY_WINDOW, Tallies, Tally};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

@@ -24,12 +24,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use authentication::{Authenticator, Identity, Refused};
 use axum::http::HeaderMap;
 use client::Credentials;
+use connection_limit::Seats;
 use futures_util::future::BoxFuture;
-use identity::{Authenticator, Identity, Refused};
 use metadata::MetadataStore;
-use seats::Seats;
 use tls::ClientTls;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
@@ -38,9 +38,9 @@ use crate::brokers::Brokers;
 use crate::counters::{Connections, Counters};
 
 pub use allowed::{Allowed, Hosts, Networks, PortRanges};
-pub use http_port::Listener;
+pub use connection_limit::Limits as ConnectionLimits;
+pub use http_server::Listener;
 pub use place::{Door, Place};
-pub use seats::Limits as ConnectionLimits;
 
 /// The settings of this room, typed.
 pub struct Settings {
@@ -60,7 +60,7 @@ pub struct Settings {
     /// For connections of the binary protocol. `None`: one for each core.
     pub threads: Option<usize>,
     pub connections: ConnectionLimits,
-    pub web_limits: http_port::Limits,
+    pub web_limits: http_server::Limits,
     /// That wait for an answer, of all clients together.
     pub max_lookups: usize,
     pub web_sockets: bool,
@@ -156,8 +156,12 @@ impl Proxy {
         let stopped = boxed(async {
             let _ = stopped.await;
         });
-        let web =
-            tokio::spawn(http_port::serve_router(web_ports, shared.settings.web_limits, web::router(shared), stopped));
+        let web = tokio::spawn(http_server::serve_router(
+            web_ports,
+            shared.settings.web_limits,
+            web::router(shared),
+            stopped,
+        ));
         Ok(Proxy { tasks, web: (stop, web), threads })
     }
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use authentication::Presented;
 use bytes::{Buf as _, BytesMut};
-use identity::Presented;
 use parking_lot::Mutex;
 use pulsar_proto::Command;
 use pulsar_proto::proto::base_command::Type;

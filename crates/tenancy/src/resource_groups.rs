@@ -5,7 +5,7 @@ use std::sync::Arc;
 use broker_types::{BrokerError, BrokerErrorKind, SharedLimits, metadata_error, since_start};
 use metadata::Expected;
 use policies::{Policies, ResourceGroup};
-use rates::{Limit, Rate, Rates};
+use rate_limit::{Limit, Rate, Rates};
 
 use super::namespaces::{check_name, not_found};
 use super::{Tenancy, encode};

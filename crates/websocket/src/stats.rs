@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use pulsar_proto::TopicName;
-use rates::{Tallies, Tally};
+use rate_limit::{Tallies, Tally};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -115,7 +115,7 @@ mod tests {
             }
         }
         tallies[0].add(Duration::ZERO, Passed::Acknowledged.amounts());
-        let [group] = &by_namespace(&sessions, rates::TALLY_WINDOW)[..] else { panic!("one namespace") };
+        let [group] = &by_namespace(&sessions, rate_limit::TALLY_WINDOW)[..] else { panic!("one namespace") };
         assert_eq!(METRICS.map(|name| group["metrics"][name].as_u64().unwrap()), [4, 18, 6, 2, 10, 1]);
     }
 }

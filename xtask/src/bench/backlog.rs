@@ -1,6 +1,6 @@
 //! Backlogs: read by our own load, or written and read by the tools that come with a server.
 
-use https::Method;
+use http_client::Method;
 
 use super::figures::Figures;
 use super::load::Plan;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use client::Producer;
 use futures_util::future::try_join_all;
-use https::Method;
+use http_client::Method;
 use tokio::time::sleep;
 
 use super::bare::Bare;

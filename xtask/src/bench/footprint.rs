@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use https::Method;
+use http_client::Method;
 
 use super::case::Shape;
 use super::figures::{Figures, ms};

@@ -9,7 +9,7 @@ use client::{
     ProducerOptions, Receipt, SubscriptionType,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
-use https::Method;
+use http_client::Method;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 

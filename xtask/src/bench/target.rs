@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use https::header::{CONTENT_TYPE, HeaderValue};
-use https::{Limits, Method, Request};
+use http_client::header::{CONTENT_TYPE, HeaderValue};
+use http_client::{Limits, Method, Request};
 
 use crate::run::{Failed, failed};
 
@@ -54,7 +54,7 @@ impl Target {
         let url = self.web.clone().ok_or_else(|| Failed("the server's HTTP port is not known".to_owned()))? + path;
         let mut request = Request { method, body: json.into(), ..Request::get(&url) };
         request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        let answer = https::send(request, Limits { time: super::PATIENCE, answer_bytes: 2 << 30 }, None)
+        let answer = http_client::send(request, Limits { time: super::PATIENCE, answer_bytes: 2 << 30 }, None)
             .await
             .map_err(failed)?;
         match answer.status.is_success() {

@@ -1,6 +1,6 @@
 //! Backlog quotas of a namespace, and what they and its retention must have to do with each other.
 
-use access::{Access, PolicyName, Right};
+use authorization::{Access, PolicyName, Right};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;

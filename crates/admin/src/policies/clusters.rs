@@ -1,6 +1,6 @@
 //! Where a namespace is replicated to and allowed: nowhere but here, while there is no geo-replication.
 
-use access::{Access, PolicyName, Right};
+use authorization::{Access, PolicyName, Right};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use access::Right;
+use authorization::Right;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;

@@ -1,6 +1,6 @@
 //! The table of policies: path, place in the stored JSON, what is accepted, what is answered while it is not set.
 
-use access::{Access, PolicyName, PolicyName as Of, Right};
+use authorization::{Access, PolicyName, PolicyName as Of, Right};
 use serde_json::{Value, json};
 
 use super::values;

@@ -1,13 +1,13 @@
 //! Who may send requests at all. The answers are those of the original, version 4.0.1.
 
-use access::Caller;
+use authentication::{Authenticator, ProxySettings, TokenSettings};
+use authorization::Caller;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::{Extension, Router, middleware, routing};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use broker::BrokerConfig;
-use identity::{Authenticator, ProxySettings, TokenSettings};
 use ring::hmac;
 use tower::ServiceExt;
 
@@ -20,7 +20,7 @@ const SECRET: &str = "a secret of thirty-two bytes, ok";
 /// `user` and `proxy` have the password `secret`.
 fn guarded(anonymous: Option<&str>, guards_metrics: bool) -> Settings {
     let class = |name| format!("org.apache.pulsar.broker.authentication.AuthenticationProvider{name}");
-    let settings = identity::Settings {
+    let settings = authentication::Settings {
         providers: vec![class("Token"), class("Basic")],
         token: TokenSettings { secret_key: format!("data:,{SECRET}"), ..Default::default() },
         basic: "data:,user:abNANd1rDfiNc\nproxy:abNANd1rDfiNc".to_owned(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use access::{Authorization, Caller, Right};
+use authorization::{Authorization, Caller, Right};
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;

@@ -1,6 +1,6 @@
 //! Transactions as operators see them. What the original's client makes of the answers: `tests/e2e/java`.
 
-use access::{Authorization, Caller};
+use authorization::{Authorization, Caller};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use broker::door::{CoordinatorRequest, Participant, TenantInfo, TransactionOwner};

@@ -1,6 +1,6 @@
 //! Backlog quotas of a topic, and what they and its retention must have to do with each other.
 
-use access::{Access, PolicyName, Right};
+use authorization::{Access, PolicyName, Right};
 use axum::extract::State;
 use broker::door::{Effective, RetentionPolicies, TopicPolicies};
 use serde_json::{Map, Value, json};

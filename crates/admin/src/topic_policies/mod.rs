@@ -5,7 +5,7 @@
 mod backlog;
 mod table;
 
-use access::{Access, PolicyName, Right};
+use authorization::{Access, PolicyName, Right};
 use axum::extract::State;
 use axum::http::StatusCode;
 use broker::door::{Scope, TopicName, TopicPolicies};

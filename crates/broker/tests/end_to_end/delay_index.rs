@@ -11,8 +11,8 @@ use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerState};
 use broker::BrokerConfig;
 use broker::door::{Broker, ConsumerHandle, Position, SubscriptionType};
 use bytes::Bytes;
-use delays::Delay;
-use delays::format::PROPERTY;
+use delayed_delivery::Delay;
+use delayed_delivery::format::PROPERTY;
 use ledger::{BookieAccess, Ledgers, LedgersConfig};
 use managed_ledger::formats::{ManagedCursorInfo, StringProperty};
 use metadata::{Expected, MetadataStore};
@@ -116,7 +116,7 @@ impl Scene {
         let mut open = self.ledgers.write_as(ledger, custom).await.unwrap();
         let mut delays: Vec<Delay> = numbers.into_iter().map(|number| self.sent[number]).collect();
         delays.sort_unstable();
-        delays::format::write(&delays, 2).into_iter().for_each(|entry| _ = open.add(entry).unwrap());
+        delayed_delivery::format::write(&delays, 2).into_iter().for_each(|entry| _ = open.add(entry).unwrap());
         open.close().await.unwrap();
         ledger
     }
@@ -125,7 +125,7 @@ impl Scene {
         self.broker.shutdown().await;
         let (store, path) = (self.world.store.connect(), "/managed-ledgers/public/default/persistent/t/s");
         let mut info = ManagedCursorInfo::decode(store.get(path).await.unwrap().unwrap().value).unwrap();
-        let value = delays::format::write_names(&ledgers.iter().copied().collect()).unwrap();
+        let value = delayed_delivery::format::write_names(&ledgers.iter().copied().collect()).unwrap();
         info.cursor_properties.push(StringProperty { name: PROPERTY.to_owned(), value });
         store.put(path, info.encode_to_vec().into(), Expected::Any).await.unwrap();
         self.start_again().await;

@@ -7,7 +7,7 @@ use broker::door::{
     Ack, AckId, AckRequest, Broker, NamespaceName, Outgoing, Policies, ResourceGroup, SubscriptionType,
 };
 use broker::{BrokerConfig, BrokerError, BrokerErrorKind, RatesConfig};
-use rates::{Rate, Rates};
+use rate_limit::{Rate, Rates};
 use serde_json::{Value, json};
 
 use crate::world::{Client, World, eventually, publish, topic};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use https::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
-use https::{Limits, Method, Request, StatusCode, escaped};
+use http_client::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
+use http_client::{Limits, Method, Request, StatusCode, escaped};
 use serde::Deserialize;
 use tls::{ClientSettings, ClientTls};
 use tokio::sync::Mutex;
@@ -167,7 +167,7 @@ impl OAuth2 {
 
     async fn ask(&self, mut request: Request<'_>) -> Result<(StatusCode, bytes::Bytes), CredentialsError> {
         request.headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
-        let answer = https::send(request, LIMITS, self.tls.as_ref()).await;
+        let answer = http_client::send(request, LIMITS, self.tls.as_ref()).await;
         let failed = |source| CredentialsError::Issuer { issuer: self.issuer.clone(), source: Arc::new(source) };
         answer.map(|answer| (answer.status, answer.body)).map_err(failed)
     }

@@ -98,7 +98,7 @@ fn token(params: &str) -> Result<TokenSource, PluginError> {
 
 /// What follows `file:`, with two slashes or without.
 pub(super) fn file(path: &str) -> PathBuf {
-    let bytes = https::unescaped(path.strip_prefix("//").unwrap_or(path));
+    let bytes = http_client::unescaped(path.strip_prefix("//").unwrap_or(path));
     OsString::from_vec(bytes).into()
 }
 

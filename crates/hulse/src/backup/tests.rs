@@ -93,7 +93,7 @@ fn a_copy_of_any_moment_opens_with_everything_that_was_acknowledged_before() {
                 known.iter().map(|known| known.lock().unwrap().clone()).collect();
 
             let copy =
-                block_on(open(&target)).unwrap_or_else(|error| panic!("copy {round}: {}", tools::chain(&*error)));
+                block_on(open(&target)).unwrap_or_else(|error| panic!("copy {round}: {}", cli_tools::chain(&*error)));
             let (in_log, in_metadata) = (copy.bookie.ledgers(), block_on(copy.ledgers.list()).unwrap());
             for (before, after) in before.iter().zip(&after) {
                 for (ledger, is_there) in before.iter().filter(|(ledger, was)| after.get(ledger) == Some(was)) {
@@ -211,7 +211,7 @@ fn a_copy_that_is_called_off_leaves_nothing() {
         Err(io::Error::other("enough"))
     };
     let error = running(&root, &storage).copy(&target, &mut report).unwrap_err();
-    assert_eq!(tools::chain(&error), "cannot copy the metadata store: enough");
+    assert_eq!(cli_tools::chain(&error), "cannot copy the metadata store: enough");
     assert!(seen.len() == 1 && seen[0].copied < seen[0].total && !target.exists());
     // An empty folder stays, and can be used.
     fs::create_dir(&target).unwrap();

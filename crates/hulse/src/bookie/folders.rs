@@ -81,7 +81,7 @@ impl Folders {
                 let is_log = key == "journalDirectories";
                 let taken = held.take(configured);
                 if is_log && without_lost && (taken.is_err() || !folder.cookie_file().exists()) {
-                    let why = taken.err().map_or("it has lost its cookie".to_owned(), |error| tools::chain(&error));
+                    let why = taken.err().map_or("it has lost its cookie".to_owned(), |error| cli_tools::chain(&error));
                     error!(
                         folder = configured,
                         why, "this journal folder cannot be used and is left out, as asked for"

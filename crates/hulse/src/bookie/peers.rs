@@ -25,14 +25,14 @@ pub(super) struct Remote {
 impl Remote {
     async fn connect(&self, bookie: &BookieId) -> Result<RemoteBookie, String> {
         let found = resolve(&*self.store, &self.root, bookie).await;
-        let (host, port) = found.map_err(|error| tools::chain(&error))?;
+        let (host, port) = found.map_err(|error| cli_tools::chain(&error))?;
         Ok(RemoteBookie::new(&format!("{host}:{port}"), self.remote.clone()?, &Handle::current()))
     }
 
     async fn metadata(&self, ledger: LedgerId) -> Result<LedgerMetadata, String> {
-        let node = self.store.get(&self.root.ledger(ledger)).await.map_err(|error| tools::chain(&error))?;
+        let node = self.store.get(&self.root.ledger(ledger)).await.map_err(|error| cli_tools::chain(&error))?;
         let node = node.ok_or_else(|| format!("no ledger {ledger}"))?;
-        LedgerMetadata::decode(&node.value).map_err(|error| tools::chain(&error))
+        LedgerMetadata::decode(&node.value).map_err(|error| cli_tools::chain(&error))
     }
 }
 
@@ -66,13 +66,13 @@ impl Peers for Remote {
             ..LedgersConfig::default()
         };
         let client = Ledgers::new(Arc::clone(&self.store), bookies, config, rand::rngs::StdRng::from_os_rng());
-        let confirmed = client.open_read_only(ledger).await.map_err(|error| tools::chain(&error))?.last_confirmed;
+        let confirmed = client.open_read_only(ledger).await.map_err(|error| cli_tools::chain(&error))?.last_confirmed;
         let last = last.map_or(confirmed, |last| last.min(confirmed));
         let mut entries = Vec::new();
         let (mut next, mut bytes) = (first, 0);
         while next <= last && bytes < MAX_ANSWER_BYTES {
             let read = client.read(ledger, next, last, MAX_ANSWER_BYTES - bytes).await;
-            for entry in read.map_err(|error| tools::chain(&error))? {
+            for entry in read.map_err(|error| cli_tools::chain(&error))? {
                 let payload = entry.payload();
                 bytes += payload.len();
                 entries.push((entry.header.entry, payload));
@@ -83,7 +83,7 @@ impl Peers for Remote {
     }
 
     async fn space(&self, bookie: &BookieId) -> Result<Space, String> {
-        let info = self.connect(bookie).await?.info().await.map_err(|error| tools::chain(&error))?;
+        let info = self.connect(bookie).await?.info().await.map_err(|error| cli_tools::chain(&error))?;
         let missing = || "it does not tell".to_owned();
         let field = |field: Option<i64>| field.and_then(|bytes| u64::try_from(bytes).ok()).ok_or_else(missing);
         Ok(Space { free: field(info.free_disk_bytes)?, total: field(info.total_disk_bytes)? })

@@ -281,7 +281,7 @@ mod tests {
         let remote = |sets: &[&str]| {
             let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
             let values = Values::collect(Of::Bookie, None, std::iter::empty(), &sets).unwrap();
-            remote_config(&Keys::parse(&values).unwrap()).map_err(|error| tools::chain(&error))
+            remote_config(&Keys::parse(&values).unwrap()).map_err(|error| cli_tools::chain(&error))
         };
         let (class, pem) =
             ("tlsProviderFactoryClass=org.apache.bookkeeper.tls.TLSContextFactory", "tlsKeyStoreType=PEM");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use access::Authorization;
+use authorization::Authorization;
 
 use super::table::Parse;
 use super::{ConfigError, Serving, Values};

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use authentication::{Authenticator, BadSettings, OpenIdSettings, ProxySettings, TokenSettings, Upkeep};
 use client::{Credentials, PluginError};
-use identity::{Authenticator, BadSettings, OpenIdSettings, ProxySettings, TokenSettings, Upkeep};
 use thiserror::Error;
 
 use super::cluster_keys::Names;
@@ -52,7 +52,7 @@ pub(crate) struct Guard {
 }
 
 /// What both doors ask of those who come. `None`: nothing.
-pub(crate) type Doorkeepers = Option<(native::Authentication, admin::Authentication)>;
+pub(crate) type Doorkeepers = Option<(pulsar_listener::Authentication, admin::Authentication)>;
 
 /// Why a broker could not show others who it is.
 #[derive(Debug, Error)]
@@ -84,7 +84,7 @@ impl Guard {
         }
         let authenticator = self.keys.authenticator(self.is_authorization_on)?;
         let renewal_time = Duration::from_secs(self.keys.renewal_seconds.0.into());
-        let of_native = native::Authentication { authenticator: authenticator.clone(), renewal_time };
+        let of_native = pulsar_listener::Authentication { authenticator: authenticator.clone(), renewal_time };
         Ok(Some((of_native, admin::Authentication { authenticator, guards_metrics: self.keys.guards_metrics })))
     }
 }
@@ -110,7 +110,7 @@ impl Identity {
     }
 
     fn authenticator(&self, is_authorization_on: bool) -> Result<Authenticator, BadSettings> {
-        Authenticator::new(&identity::Settings {
+        Authenticator::new(&authentication::Settings {
             providers: self.providers.0.clone(),
             anonymous: Some(self.anonymous_role.clone()),
             token: TokenSettings {

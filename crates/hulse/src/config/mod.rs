@@ -209,7 +209,7 @@ impl Values {
             let bytes =
                 std::fs::read(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
             let lines =
-                properties::parse(&bytes).map_err(|line| ConfigError::BadLine { path: path.to_owned(), line })?;
+                java_properties::parse(&bytes).map_err(|line| ConfigError::BadLine { path: path.to_owned(), line })?;
             for (key, value) in lines {
                 // Of two equal keys the original's bookie takes the first, its broker the last.
                 if of != Of::Bookie || !values.by_key.contains_key(&key) {

@@ -8,7 +8,7 @@ use broker::{
     TopicCompaction, TopicType,
 };
 use managed_ledger::{ManagedLedgerConfig, Retention};
-use rates::{Rate, Rates};
+use rate_limit::{Rate, Rates};
 
 use super::keys::{InactiveTopicMode, Listeners, TopicKind};
 use super::{ConfigError, Serving, Standalone};

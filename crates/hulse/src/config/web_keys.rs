@@ -31,8 +31,8 @@ impl Strangers {
         count(self.max_half_open_connections, max_files)
     }
 
-    pub(crate) fn texts(&self) -> native::TextLimits {
-        native::TextLimits {
+    pub(crate) fn texts(&self) -> pulsar_listener::TextLimits {
+        pulsar_listener::TextLimits {
             name_bytes: self.max_name_bytes.0 as usize,
             properties_bytes: self.max_properties_bytes as usize,
             consumer_metadata_bytes: self.max_consumer_metadata_bytes as usize,

@@ -115,7 +115,7 @@ fn restore(disk: &SimDisk, folder: &str, older: &SimDisk) {
 
 fn refusal(disk: &SimDisk) -> String {
     let error = Node::start(disk, Accepted::default()).err().expect("the folder is refused");
-    tools::chain(&error).to_string()
+    cli_tools::chain(&error).to_string()
 }
 
 #[test]
@@ -285,7 +285,7 @@ impl Promises {
         let node = match tracing::subscriber::with_default(log, || Node::start(disk, Accepted::default())) {
             Ok(node) => node,
             Err(error) => {
-                let text = tools::chain(&error).to_string();
+                let text = cli_tools::chain(&error).to_string();
                 assert!(["folder", "metadata/", "log/"].iter().any(|place| text.contains(place)), "{text}");
                 return "refused";
             }

@@ -107,7 +107,7 @@ mod tests {
     fn command_lines_of_the_original() {
         let check = |line: &str, expected: Option<&str>| {
             let line = ["hulse", "standalone"].into_iter().chain(line.split_whitespace()).map(Into::into);
-            let arguments = tools::long_options(line);
+            let arguments = cli_tools::long_options(line);
             let args = Args::try_parse_from(&arguments[1..]).unwrap();
             assert_eq!(args.original.check().err().map(|refused| refused.switch), expected, "{arguments:?}");
         };

@@ -21,7 +21,7 @@ impl Config {
     pub(super) fn parse(bytes: &[u8]) -> Result<Config, String> {
         let mut config = Config::default();
         let (mut certificates, mut key, mut user, mut password) = (None, None, None, None);
-        for (at, line) in properties::text(bytes).lines().map(str::trim).enumerate() {
+        for (at, line) in java_properties::text(bytes).lines().map(str::trim).enumerate() {
             if line.is_empty() || line.starts_with('#') || line == "---" {
                 continue;
             }

@@ -34,7 +34,8 @@ const MAKE_PEM: &str = "key stores are not read, only PEM that is not encrypted.
 impl Config {
     pub(super) fn read(path: &Path) -> Result<Config, BadConfig> {
         let (config, jaas) = secured::read(path, parse)?;
-        let sasl = jaas.map(|jaas| secured::read(&jaas.path, |bytes| login(&properties::text(bytes), &jaas.section)));
+        let sasl =
+            jaas.map(|jaas| secured::read(&jaas.path, |bytes| login(&java_properties::text(bytes), &jaas.section)));
         Ok(Config { sasl: sasl.transpose()?, ..config })
     }
 
@@ -46,11 +47,11 @@ impl Config {
 
 /// As the client's properties, and as a JAAS file.
 pub(crate) fn refusals(bytes: &[u8]) -> [Option<String>; 2] {
-    [parse(bytes).err(), login(&properties::text(bytes), "Client").err()]
+    [parse(bytes).err(), login(&java_properties::text(bytes), "Client").err()]
 }
 
 fn parse(bytes: &[u8]) -> Result<(Config, Option<Jaas>), String> {
-    let pairs = properties::parse(bytes).map_err(|line| format!("line {line} is not `key=value`"))?;
+    let pairs = java_properties::parse(bytes).map_err(|line| format!("line {line} is not `key=value`"))?;
     let mut keys = Keys(pairs.into_iter().collect());
     keys.0.retain(|_, value| !value.trim().is_empty());
     let tls = match keys.switch("zookeeper.client.secure")? {

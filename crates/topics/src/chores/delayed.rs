@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{EntryId, LedgerId, LedgerState};
 use bytes::Bytes;
-use delays::format::{FormatError, Summary, read_segment};
-use delays::{Done, Failure, Job};
+use delayed_delivery::format::{FormatError, Summary, read_segment};
+use delayed_delivery::{Done, Failure, Job};
 use futures_util::{StreamExt, stream};
 use ledger::{Chain, LedgerError, Ledgers, WriteError};
 use managed_ledger::{Entry, Position};

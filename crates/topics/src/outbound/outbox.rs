@@ -8,7 +8,7 @@ use broker_types::BrokerErrorKind;
 use bytes::Bytes;
 use managed_ledger::Position;
 use parking_lot::Mutex;
-use rates::Limit;
+use rate_limit::Limit;
 use tokio::sync::{Notify, oneshot};
 
 use crate::mailbox::Command;

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::LazyLock;
 
-use few::{FewMap, Unused};
 use managed_ledger::Position;
 use rustc_hash::FxHashMap;
+use small_collections::{FewMap, Unused};
 
 use super::consumer::{Consumer, Pending, Rank};
 use crate::outbound::{OutSlot, Outboxes};

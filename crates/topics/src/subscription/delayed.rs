@@ -2,7 +2,7 @@
 //!
 //! An [`Index`] keeps them by when they are due. When that has come they join what has to be sent again, a portion at a time.
 
-use delays::{Cursor, Delay, Index};
+use delayed_delivery::{Cursor, Delay, Index};
 use managed_ledger::Position;
 
 use super::{Deliverable, Mode, ReadKind, Subscription};

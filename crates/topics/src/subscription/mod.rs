@@ -27,10 +27,10 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, DelayLimits};
 use bytes::Bytes;
-use few::OnDemand;
 use managed_ledger::{CursorId, Position};
 use pulsar_proto::entry_facts::Chunk;
 use rustc_hash::FxHashMap;
+use small_collections::OnDemand;
 
 use self::chunks::Chunks;
 use self::consumers::{Consumers, Order};

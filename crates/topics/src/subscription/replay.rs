@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-use few::Unused;
 use managed_ledger::Position;
 use rustc_hash::FxHashMap;
+use small_collections::Unused;
 
 use super::keyed::Receiver;
 use super::selector::{Owned, Slot};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use managed_ledger::ReadLimit;
-use rates::{Limit, Pace, Rates};
+use rate_limit::{Limit, Pace, Rates};
 
 use super::Subscription;
 

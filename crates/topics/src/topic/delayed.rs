@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use delays::format::{PROPERTY, read_names, write_names};
-use delays::{Cursor, Done, Index, Job};
+use delayed_delivery::format::{PROPERTY, read_names, write_names};
+use delayed_delivery::{Cursor, Done, Index, Job};
 use managed_ledger::{CursorId, Position};
 
 use super::owners::Owner;

@@ -10,11 +10,11 @@ pub(super) mod transactions;
 
 use std::sync::Arc;
 
-use few::OnDemand;
 use managed_ledger::{
     CursorId, Effects, Entry, InitialPosition, ManagedLedger, NewCursor, Position, Read, ReadError, ReadLimit,
 };
 use pulsar_proto::TxnId;
+use small_collections::OnDemand;
 
 use self::compaction::Compaction;
 use self::deduplication::Deduplication;

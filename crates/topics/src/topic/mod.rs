@@ -31,12 +31,12 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{BookieError, LedgerId};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits};
-use few::OnDemand;
 use ledger::Chain;
 use managed_ledger::{Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position};
 use policies::Effective;
 use pulsar_proto::TopicName;
 use rustc_hash::FxHashMap;
+use small_collections::OnDemand;
 use tokio::sync::{mpsc, oneshot};
 
 use self::followers::{Followers, is_reserved};

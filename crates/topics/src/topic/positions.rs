@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broker_types::BrokerErrorKind;
-use delays::{Done, Failure};
+use delayed_delivery::{Done, Failure};
 use managed_ledger::{Ack as CursorAck, CursorError, Position};
 
 use super::dispatch::count_unacked;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use few::{FewMap, OnDemand};
 use ledger::Chain;
 use managed_ledger::{AddError, NewEntry, Position};
 use pulsar_proto::message_metadata::delay_of;
+use small_collections::{FewMap, OnDemand};
 use tokio::sync::oneshot;
 
 use self::access::Access;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, DelayLimits};
-use few::{FewMap, OnDemand};
 use managed_ledger::{CursorError, CursorId, InitialPosition as CursorStart, NewCursor, Position, Scanned};
 use rustc_hash::FxHashMap;
+use small_collections::{FewMap, OnDemand};
 use transactions::TxnId;
 
 use super::delayed::of_users;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::rates::{Attempts, Limit, Rate, Rates};
+use ::rate_limit::{Attempts, Limit, Rate, Rates};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, is_system};
 use policies::{DispatchRate, Effective};
 

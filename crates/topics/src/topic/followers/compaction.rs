@@ -14,9 +14,9 @@ use std::sync::{Arc, LazyLock};
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log, is_system};
 use compaction::{BYTES_PER_KEY, Rules};
-use few::Unused;
 use ledger::Chain;
 use managed_ledger::{Ack, CursorError, CursorId, InitialPosition, ManagedLedger, Now, Position};
+use small_collections::Unused;
 
 use super::SystemCursor;
 use crate::backoff::Backoff;

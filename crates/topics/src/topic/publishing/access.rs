@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use few::OnDemand;
+use small_collections::OnDemand;
 
 use crate::mailbox::Reply;
 use crate::producing::{AccessMode, NewProducer, ProducerOutcome};

@@ -1,0 +1,162 @@
+//! Commands about the files of a bookie that does not run.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+use std::io::Cursor;
+use std::path::Path;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use bookie::{Bookie, BookieConfig};
+use bookie_shell::{Console, Invocation, Settings};
+use bookkeeper_proto::{AddDone, AddOp, AddSink, Digester, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey, Seat};
+use bytes::Bytes;
+use disk::RealDisk;
+use metadata::{ConnectOptions, Expected, ServiceUri};
+use tempfile::TempDir;
+
+const KEY: MasterKey = MasterKey([5; 20]);
+const URI: &str = "metadata-store:memory:shell-disk";
+
+struct Ends(mpsc::Sender<Vec<AddDone>>);
+
+impl AddSink for Ends {
+    fn added(&self, done: Vec<AddDone>) {
+        self.0.send(done).unwrap();
+    }
+}
+
+/// A bookie's folder with three entries of ledger 7 and one of ledger 8, the latter deleted.
+fn folder() -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = Arc::new(RealDisk::open(folder.path().join("hulse")).unwrap());
+    let config = BookieConfig { segment_bytes: 64 << 10, reserve_bytes: 0, ..BookieConfig::default() };
+    let (bookie, _) = Bookie::open(config, disk).unwrap();
+    let (sender, ends) = mpsc::channel();
+    let sink: Arc<dyn AddSink> = Arc::new(Ends(sender));
+    for (ledger, entry) in [(7, 0), (7, 1), (8, 0), (7, 2)] {
+        let (ledger, entry) = (LedgerId(ledger), EntryId(entry));
+        let header = EntryHeader { ledger, entry, last_add_confirmed: entry.previous(), length: 7 };
+        let payload = Bytes::from(format!("entry-{entry}"));
+        let crc = crc32c::crc32c(&payload);
+        let bytes = EntryBuf::new(&header, &Digester::Crc32c, b"", payload, crc);
+        bookie.add(AddOp { ledger, entry, key: KEY, recovery: false, bytes, owner: 0, seat: Seat(0) }, &sink);
+        // One commit each, so that it is known where each lies.
+        let done = ends.recv_timeout(Duration::from_secs(20)).unwrap();
+        done.into_iter().for_each(|done| drop(done.result.unwrap()));
+    }
+    bookie.fence(LedgerId(7), KEY).unwrap();
+    bookie.delete(LedgerId(8)).unwrap();
+    bookie.close();
+    folder
+}
+
+fn run(folder: &Path, line: &str) -> String {
+    let settings = Settings::parse(|key| match key {
+        "journalDirectories" => Some(folder.display().to_string()),
+        "ledgerDirectories" => Some(folder.join("ledgers").display().to_string()),
+        "metadataServiceUri" => Some(URI.to_owned()),
+        _ => None,
+    });
+    let (settings, mut out) = (settings.unwrap(), Vec::new());
+    let mut console = Console { out: &mut out, input: &mut Cursor::new("") };
+    let invocation = Invocation::parse(line.split_whitespace().map(str::to_owned)).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let result = runtime.block_on(bookie_shell::run(&invocation, &settings, &mut console));
+    let mut text = String::from_utf8(out).unwrap();
+    if let Err(error) = result {
+        text += &format!("! {error}\n");
+    }
+    // Where the folder is, and where records lie, is not what is tested.
+    text.replace(&folder.display().to_string(), "DIR")
+}
+
+#[test]
+fn segments_and_what_is_in_them() {
+    let folder = folder();
+    let run = |line: &str| run(folder.path(), line);
+    let files = "--------- Printing the list of Journal Files ---------\nDIR/hulse/log/1.seg\n\n";
+    assert_eq!(run("listfilesondisc -txn"), files);
+    assert!(run("listfilesondisc").starts_with(files));
+    // Sorted segments may lie in a ledger folder; this one is none, and says so.
+    let sorted = folder.path().join("ledgers/hulse/sorted");
+    std::fs::create_dir_all(&sorted).unwrap();
+    std::fs::write(sorted.join("9.sorted"), [0; 8192]).unwrap();
+    let logs = "--------- Printing the list of EntryLog/Ledger Files ---------\nDIR/ledgers/hulse/sorted/9.sorted\n\n";
+    assert_eq!(run("listfilesondisc -log"), logs);
+    assert!(run("readlog 9.sorted").contains("cannot read DIR/ledgers/hulse/sorted/9.sorted"));
+    assert!(run("localconsistencycheck").contains("9.sorted: its header is damaged, or of another version"));
+    std::fs::remove_file(sorted.join("9.sorted")).unwrap();
+    assert!(run("lastmark").starts_with("LastLogMark : Journal Id - 1(1.seg), Pos - "));
+    assert_eq!(run("localconsistencycheck"), "=== Performing local consistency check ===\n=== Check passed ===\n");
+
+    let size = (32 + 4 + 7).to_string();
+    let log = run("readlog 1 -l 7 -m");
+    let lines: Vec<&str> = log.lines().collect();
+    assert_eq!(lines[0], "Scan entry log 1 (DIR/hulse/log/1.seg)");
+    assert!(lines[1].starts_with("--------- Lid=7, Eid=0, ByteOffset="), "{log}");
+    assert!(lines[1].ends_with(&format!(", EntrySize={size} ---------")), "{log}");
+    let entry = ["Type:           DATA", "LastConfirmed:  -1", "Data:", "", "entry-0", ""];
+    assert_eq!(lines[2..8], entry);
+    let state = ["--------- Lid=7 ---------", "Type:           META", "Fenced", ""];
+    assert_eq!(lines[lines.len() - 4..], state);
+    let one = run("readlog 1.seg -ledgerid 7 -entryid 2");
+    assert_eq!(one.lines().filter(|line| line.starts_with("--------- Lid=")).count(), 1, "{one}");
+    assert_eq!(run("readlog 1 -l 9").lines().nth(1), Some("Entry log 1 has no such entry"));
+    assert_eq!(run("readlog 5"), "! there is no segment 5, only: 1\n");
+    let wrong = "! cannot take entry log `x.log`: expected the number or the name of a segment (`7.seg`)\n";
+    assert_eq!(run("readlog x.log"), wrong);
+
+    let sizes = "Print entryLogMetadata of entrylog 1 (DIR/hulse/log/1.seg)\nentryLogId: 1, total size: 172\n\
+                 --------- Lid=7, TotalSizeOfEntriesOfLedger=129  ---------\n\
+                 --------- Lid=8, TotalSizeOfEntriesOfLedger=43  ---------\n";
+    assert_eq!(run("readlogmetadata 1"), sizes);
+}
+
+#[test]
+fn one_ledger_and_those_that_exist() {
+    let folder = folder();
+    let run = |line: &str| run(folder.path(), line);
+    let index = run("ledger 7");
+    let lines: Vec<&str> = index.lines().collect();
+    assert_eq!((lines.len(), lines[0]), (4, "===== LEDGER: 7 ====="));
+    assert!(lines[3].starts_with("entry 2\t:\t(log: 1, pos: "), "{index}");
+    let meta = "===== LEDGER: 7 =====\nentries      : 3\nisFenced     : true\nisDeleted    : false\n";
+    assert_eq!(run("ledger -m 7"), meta);
+    assert!(run("ledger -m 8").ends_with("isDeleted    : true\n"));
+    assert_eq!(run("ledger 9"), "! no ledger 9 on this bookie's disks\n");
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let address = URI.parse::<ServiceUri>().unwrap().store;
+        let store = metadata::connect(&address, &ConnectOptions::default()).await.unwrap();
+        store.put("/ledgers/00/0000/L0007", Bytes::new(), Expected::Any).await.unwrap();
+    });
+    let active = "Print active ledgers of entrylog 1 (DIR/hulse/log/1.seg)\n\
+                  entryLogId: 1, remaining size: 129, total size: 172, usage: 0.75\n\
+                  --------- Lid=7, TotalSizeOfEntriesOfLedger=129  ---------\n";
+    assert_eq!(run("activeledgers -l 1"), active);
+}
+
+#[test]
+fn damage_and_running_bookies() {
+    let folder = folder();
+    let path = folder.path().join("hulse/log/1.seg");
+    let mut bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(7).position(|window| window == b"entry-1").unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    let check = run(folder.path(), "localconsistencycheck");
+    assert!(check.contains("are not what was written"), "{check}");
+    assert!(check.contains("! 1 damaged stretches"), "{check}");
+    let log = run(folder.path(), "readlog 1");
+    assert!(log.contains("N/A. Corrupted: "), "{log}");
+
+    let held = RealDisk::open(folder.path().join("hulse")).unwrap();
+    let refused = run(folder.path(), "lastmark");
+    assert!(refused.contains("is in use by another process"), "{refused}");
+    drop(held);
+    let empty = tempfile::tempdir().unwrap();
+    let nothing = "! no log of a bookie of this kind in DIR: name its folders (journalDirectories)\n";
+    assert_eq!(run(empty.path(), "lastmark"), nothing);
+}

@@ -1,0 +1,210 @@
+//! What went wrong, in one line, and what to do about it in the next.
+
+use std::error::Error;
+use std::io::ErrorKind;
+
+use authentication::signing::BadKey;
+use client::{ConfError, ConnectError, OpenError, ReceiveError, RequestError, SendError, UrlError};
+use pulsar_proto::TopicName;
+use pulsar_proto::proto::ServerError;
+use thiserror::Error as ThisError;
+
+/// Why a tool could not do its work.
+#[derive(Debug, ThisError)]
+pub(crate) enum Failure {
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    #[error(transparent)]
+    Conf(#[from] ConfError),
+    #[error(transparent)]
+    Key(#[from] BadKey),
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error("cannot send a message")]
+    Send(#[from] SendError),
+    #[error("cannot receive a message")]
+    Receive(#[from] ReceiveError),
+    #[error("cannot {doing} {path}")]
+    File { doing: &'static str, path: String, source: std::io::Error },
+    /// What was asked for makes no sense; the text says what would.
+    #[error("{0}")]
+    Usage(String),
+    /// It began, but did not come to its end.
+    #[error("{0}")]
+    Run(String),
+    #[error("cannot start")]
+    Start(#[source] std::io::Error),
+}
+
+impl Failure {
+    /// The error with its causes and, where there is one, the way out.
+    pub(crate) fn explain(&self) -> String {
+        let mut text = chain(self);
+        if let Some(way_out) = way_out(self) {
+            text.push('\n');
+            text.push_str(&way_out);
+        }
+        text
+    }
+}
+
+/// An error and its causes on one line, outermost first; a cause that the line before ends with is not said twice.
+pub fn chain(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(inner) = cause {
+        let line = inner.to_string();
+        if !text.ends_with(&line) {
+            text.push_str(": ");
+            text.push_str(&line);
+        }
+        cause = inner.source();
+    }
+    text
+}
+
+fn way_out(failure: &Failure) -> Option<String> {
+    let open = match failure {
+        Failure::Open(open) => open,
+        Failure::Send(SendError::Ended(open)) | Failure::Receive(ReceiveError::Ended(open)) => open,
+        Failure::Send(SendError::TooLarge { .. }) => {
+            return Some("Send it in smaller pieces, or raise maxMessageSize of the server.".to_owned());
+        }
+        _ => return None,
+    };
+    let OpenError::Request { source, topic, .. } = open else { return None };
+    match source {
+        RequestError::Connect(ConnectError::Connect { source, .. }) => {
+            let other_address = "name another address with -u pulsar://HOST:6650.";
+            Some(match source.kind() {
+                ErrorKind::ConnectionRefused => {
+                    format!(
+                        "Nothing listens there. Start a server, for example with `hulse standalone`, or {other_address}"
+                    )
+                }
+                _ => format!("If it is not the right one, {other_address}"),
+            })
+        }
+        RequestError::Connect(ConnectError::Handshake { .. } | ConnectError::Timeout { .. }) => Some(
+            "The binary protocol is usually at port 6650, not at that of HTTP. A port for TLS, usually 6651, has a pulsar+ssl:// address."
+                .to_owned(),
+        ),
+        RequestError::Connect(ConnectError::Tls { source, .. }) => Some(way_out_of_tls(&source.to_string())),
+        RequestError::Refused { code, message } | RequestError::Connect(ConnectError::Refused { code, message, .. }) => {
+            way_out_of_refusal(*code, &message.to_lowercase(), topic)
+        }
+        _ => None,
+    }
+}
+
+/// `reason`: in the words of the TLS library.
+fn way_out_of_tls(reason: &str) -> String {
+    let text = if reason.contains("UnknownIssuer") {
+        "Name the PEM file with the authority of the server's certificate: --trust-cert-file FILE, or tlsTrustCertsFilePath in client.conf."
+    } else if reason.contains("not valid for name") {
+        "Use the host that the certificate names, or let any through with --tls-enable-hostname-verification=false."
+    } else if reason.contains("CertificateRequired") || reason.contains("certificate required") {
+        "Show a certificate: --auth-plugin tls --auth-params tlsCertFile:FILE,tlsKeyFile:FILE."
+    } else {
+        "Is it the port for TLS, usually 6651? A port in clear, usually 6650, has a pulsar:// address."
+    };
+    text.to_owned()
+}
+
+/// One code has several reasons, which only the server's words tell apart: they are the same in the original. `topic`: as it was
+/// asked for, or the namespace.
+fn way_out_of_refusal(code: ServerError, message: &str, topic: &str) -> Option<String> {
+    let create = |path: &str| format!("curl -X PUT http://HOST:8080/admin/v2/{path}");
+    let name = TopicName::parse(topic).ok();
+    let text = match code {
+        ServerError::TopicNotFound => match name {
+            Some(name) if message.contains("namespace") => {
+                let namespace = name.namespace_str();
+                let tenant = namespace.split('/').next().unwrap_or_default();
+                format!(
+                    "Create the namespace first, and before it its tenant, unless that is there:\n{} \
+                     -H 'Content-Type: application/json' -d '{{\"allowedClusters\":[\"standalone\"]}}'\n{}",
+                    create(&format!("tenants/{tenant}")),
+                    create(&format!("namespaces/{namespace}")),
+                )
+            }
+            Some(name) => {
+                let path = name.as_str().replacen("://", "/", 1);
+                format!("Create the topic first:\n{}\nOr let the server create topics: allowAutoTopicCreation=true.", create(&path))
+            }
+            None => return None,
+        },
+        ServerError::ConsumerBusy if message.contains("max consumers") => {
+            "Close another consumer, or raise maxConsumersPerTopic or maxConsumersPerSubscription of the server or the namespace."
+                .to_owned()
+        }
+        ServerError::ConsumerBusy => {
+            "Somebody else consumes from this subscription. Close that consumer, choose another subscription, or use the same type \
+             (for example Shared) on both sides."
+                .to_owned()
+        }
+        ServerError::ProducerBusy if message.contains("max producers") => {
+            "Close another producer, or raise maxProducersPerTopic of the server or the namespace.".to_owned()
+        }
+        ServerError::ProducerBusy if message.contains("already connected") => {
+            "Choose another name with --producer-name, or none: the server then gives one.".to_owned()
+        }
+        ServerError::AuthenticationError => {
+            "Show credentials that the server takes, for example a token: --auth-plugin token --auth-params file:///PATH, or authPlugin and \
+             authParams in client.conf."
+                .to_owned()
+        }
+        ServerError::AuthorizationError => {
+            "Ask whoever looks after the namespace for the right to do it, or come with other credentials (--auth-plugin, --auth-params)."
+                .to_owned()
+        }
+        _ => return None,
+    };
+    Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use client::{ConnectError, OpenError, RequestError};
+    use pulsar_proto::proto::ServerError;
+
+    use super::Failure;
+
+    #[test]
+    fn causes_and_ways_out() {
+        let check = |source: RequestError, line: &str, way_out: &str| {
+            let failure: Failure = OpenError::Request { doing: "find topic", topic: "t".to_owned(), source }.into();
+            let text = failure.explain();
+            let (first, second) = text.split_once('\n').unwrap();
+            assert_eq!(first, line);
+            assert!(second.contains(way_out), "{second}");
+        };
+        let refused = Arc::new(std::io::Error::from(std::io::ErrorKind::ConnectionRefused));
+        check(
+            ConnectError::Connect { address: "localhost:1".to_owned(), source: refused }.into(),
+            "cannot find topic t: cannot connect to localhost:1: connection refused",
+            "hulse standalone",
+        );
+        for (code, message, way_out) in [
+            (
+                ServerError::TopicNotFound,
+                "no such topic",
+                "curl -X PUT http://HOST:8080/admin/v2/persistent/public/default/t\n",
+            ),
+            (
+                ServerError::TopicNotFound,
+                "Namespace not found",
+                "curl -X PUT http://HOST:8080/admin/v2/namespaces/public/default",
+            ),
+            (ServerError::ProducerBusy, "Producer with name 'a' is already connected to topic 't'", "--producer-name"),
+            (ServerError::ProducerBusy, "Topic 't' reached max producers limit", "maxProducersPerTopic"),
+            (ServerError::ConsumerBusy, "Subscription reached max consumers limit", "maxConsumersPerSubscription"),
+            (ServerError::ConsumerBusy, "Exclusive consumer is already connected", "choose another subscription"),
+        ] {
+            let line = format!("cannot find topic t: {message} ({code:?})");
+            check(RequestError::Refused { code, message: message.to_owned() }, &line, way_out);
+        }
+    }
+}

@@ -1,0 +1,319 @@
+//! `hulse tokens`: keys, and the tokens that they sign. Options, output and exit codes are those of the original's `pulsar tokens`.
+
+mod java;
+
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, BufRead, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
+
+use authentication::signing::{self, CheckingKey, SigningKey};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use clap::builder::PossibleValuesParser;
+use clap::{Args, Subcommand};
+
+use crate::failure::Failure;
+use crate::secret::Secret;
+use crate::terminal::{complain, say};
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Create a secret key, for servers that check tokens with the key that signs them
+    CreateSecretKey(CreateSecretKey),
+    /// Create a private key, which signs tokens, and its public one, which checks them
+    CreateKeyPair(CreateKeyPair),
+    /// Create a token
+    Create(Create),
+    /// Show what a token says, without checking it
+    Show(Token),
+    /// Check a token with a key, and show what it says
+    Validate(Validate),
+}
+
+#[derive(Debug, Args)]
+pub struct CreateSecretKey {
+    /// Algorithm that the key is for: HS256, HS384 or HS512
+    #[arg(short = 'a', long, value_name = "NAME", default_value = "HS256", value_parser = SECRETS)]
+    signature_algorithm: String,
+    /// File for the key, readable by its owner only; else it goes to standard output
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<String>,
+    /// Write it as text, in base64
+    #[arg(short, long)]
+    base64: bool,
+}
+
+const PAIRS: [&str; 9] = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512"];
+const SECRETS: [&str; 3] = ["HS256", "HS384", "HS512"];
+
+#[derive(Debug, Args)]
+pub struct CreateKeyPair {
+    /// Algorithm that the keys are for
+    #[arg(short = 'a', long, value_name = "NAME", default_value = "RS256", value_parser = PAIRS)]
+    signature_algorithm: String,
+    /// File for the private key, readable by its owner only
+    #[arg(long, value_name = "FILE")]
+    output_private_key: String,
+    /// File for the public key: tokenPublicKey of servers
+    #[arg(long, value_name = "FILE")]
+    output_public_key: String,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  hulse tokens create-secret-key --output secret.key
+  hulse tokens create --secret-key file:///path/secret.key --subject alice --expiry-time 30d > alice.token")]
+pub struct Create {
+    /// Algorithm that signs; without it the kind and length of the key decide
+    #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRETS.iter().chain(&PAIRS)))]
+    signature_algorithm: Option<String>,
+    /// Role that the token proves
+    #[arg(short, long, value_name = "ROLE")]
+    subject: String,
+    /// How long the token holds, such as 90s, 30m, 1h, 3d, 2w or 10y; without it for ever
+    #[arg(short, long, value_name = "TIME", value_parser = relative_time)]
+    expiry_time: Option<Duration>,
+    /// File with the secret key that signs; also file:///PATH, data:;base64,TEXT, or base64 text, which others can read in the list of
+    /// processes
+    #[arg(long, value_name = "KEY")]
+    secret_key: Option<Secret>,
+    /// File with the private key that signs, or as for --secret-key
+    #[arg(long, value_name = "KEY")]
+    private_key: Option<Secret>,
+    /// More for the header of the token, such as kid=KEY; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
+    headers: Vec<(String, String)>,
+}
+
+#[derive(Debug, Args)]
+pub struct Token {
+    /// The token; others can read it in the list of processes, --token-file and the variable TOKEN keep it from them
+    #[arg(value_name = "TOKEN")]
+    token: Option<Secret>,
+    /// Read the token from standard input
+    #[arg(short = 'i', long)]
+    stdin: bool,
+    /// Read the token from a file
+    #[arg(short = 'f', long, value_name = "FILE")]
+    token_file: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct Validate {
+    /// Algorithm that the key has to be good for
+    #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRETS.iter().chain(&PAIRS)))]
+    signature_algorithm: Option<String>,
+    #[command(flatten)]
+    token: Token,
+    /// File with the secret key, or as for `create`
+    #[arg(long, value_name = "KEY")]
+    secret_key: Option<Secret>,
+    /// File with the public key, or as for `create`
+    #[arg(long, value_name = "KEY")]
+    public_key: Option<Secret>,
+}
+
+/// 0: done; 1: not done, and standard error says why.
+pub fn run(command: &Command) -> ExitCode {
+    let done = match command {
+        Command::CreateSecretKey(arguments) => create_secret_key(arguments),
+        Command::CreateKeyPair(arguments) => create_key_pair(arguments),
+        Command::Create(arguments) => create(arguments),
+        Command::Show(token) => show(token),
+        Command::Validate(arguments) => validate(arguments),
+    };
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        // As the original says it.
+        Err(Failure::Usage(text)) => {
+            complain(&text);
+            ExitCode::FAILURE
+        }
+        Err(failure) => {
+            complain(&format!("hulse tokens: {}", failure.explain()));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn create_secret_key(arguments: &CreateSecretKey) -> Result<(), Failure> {
+    let mut key = signing::new_secret_key(&arguments.signature_algorithm)?;
+    if arguments.base64 {
+        key = BASE64_STANDARD.encode(key).into_bytes();
+    }
+    match &arguments.output {
+        Some(path) => write_secret(path, &key),
+        None => {
+            let mut out = io::stdout().lock();
+            out.write_all(&key).and_then(|()| out.flush()).map_err(file("write to", "standard output"))
+        }
+    }
+}
+
+fn create_key_pair(arguments: &CreateKeyPair) -> Result<(), Failure> {
+    let pair = signing::new_key_pair(&arguments.signature_algorithm)?;
+    let path = &arguments.output_public_key;
+    fs::write(path, pair.public).map_err(file("write", path))?;
+    write_secret(&arguments.output_private_key, &pair.private)
+}
+
+fn create(arguments: &Create) -> Result<(), Failure> {
+    let key = match (&arguments.secret_key, &arguments.private_key) {
+        (Some(Secret(key)), None) => SigningKey::secret(key)?,
+        (None, Some(Secret(key))) => SigningKey::private(key)?,
+        (None, None) => {
+            return Err(usage("Either --secret-key or --private-key needs to be passed for signing a token"));
+        }
+        (Some(_), Some(_)) => {
+            return Err(usage("Only one of --secret-key and --private-key needs to be passed for signing a token"));
+        }
+    };
+    let key = match &arguments.signature_algorithm {
+        Some(algorithm) => key.using(algorithm)?,
+        None => key,
+    };
+    let expires = match arguments.expiry_time {
+        Some(time) => Some(now().checked_add(time).ok_or_else(|| usage("--expiry-time is too far away"))?),
+        None => None,
+    };
+    say(&key.sign(&arguments.subject, expires, &arguments.headers)?);
+    Ok(())
+}
+
+fn show(token: &Token) -> Result<(), Failure> {
+    let token = token.read()?;
+    let parts: Vec<&str> = token.split('.').collect();
+    let [header, claims, ..] = parts[..] else {
+        return Err(usage("the token has no parts: expected HEADER.CLAIMS.SIGNATURE"));
+    };
+    let text = |part: &str| {
+        let bytes = signing::decoded(part).ok_or_else(|| usage("the token cannot be read: expected base64 text"))?;
+        Ok::<_, Failure>(String::from_utf8_lossy(&bytes).into_owned())
+    };
+    say(&format!("{}\n---\n{}", text(header)?, text(claims)?));
+    Ok(())
+}
+
+fn validate(arguments: &Validate) -> Result<(), Failure> {
+    let key = match (&arguments.secret_key, &arguments.public_key) {
+        (Some(Secret(key)), None) => CheckingKey::secret(key)?,
+        (None, Some(Secret(key))) => CheckingKey::public(key)?,
+        (None, None) => {
+            return Err(usage("Either --secret-key or --public-key needs to be passed for signing a token"));
+        }
+        (Some(_), Some(_)) => {
+            return Err(usage("Only one of --secret-key and --public-key needs to be passed for signing a token"));
+        }
+    };
+    if let Some(algorithm) = arguments.signature_algorithm.as_ref().filter(|algorithm| !key.fits(algorithm)) {
+        return Err(usage(&format!(
+            "{algorithm} does not fit the key: name another key, or leave --signature-algorithm out"
+        )));
+    }
+    let claims =
+        key.claims(&arguments.token.read()?, now()).map_err(|refused| usage(&format!("not valid: {refused}")))?;
+    say(&java::text(&claims).unwrap_or_else(|| String::from_utf8_lossy(&claims).into_owned()));
+    Ok(())
+}
+
+impl Token {
+    fn read(&self) -> Result<String, Failure> {
+        let token = if let Some(Secret(token)) = &self.token {
+            token.clone()
+        } else if self.stdin {
+            let mut line = String::new();
+            io::stdin().lock().read_line(&mut line).map_err(file("read", "standard input"))?;
+            line
+        } else if let Some(path) = &self.token_file {
+            fs::read_to_string(path).map_err(file("read", path))?
+        } else if let Ok(token) = std::env::var("TOKEN") {
+            token
+        } else {
+            return Err(usage(
+                "Token needs to be either passed as an argument or through `--stdin`, `--token-file` or by the `TOKEN` environment \
+                 variable",
+            ));
+        };
+        Ok(token.trim().to_owned())
+    }
+}
+
+/// Readable by its owner only, also where a file was there before.
+fn write_secret(path: &str, bytes: &[u8]) -> Result<(), Failure> {
+    let write = || {
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        // A device, such as /dev/stdout, keeps what it has.
+        if file.metadata()?.is_file() {
+            file.set_permissions(Permissions::from_mode(0o600))?;
+        }
+        file.write_all(bytes)
+    };
+    write().map_err(file("write", path))
+}
+
+fn file(doing: &'static str, path: &str) -> impl FnOnce(io::Error) -> Failure {
+    let path = path.to_owned();
+    move |source| Failure::File { doing, path, source }
+}
+
+fn usage(text: &str) -> Failure {
+    Failure::Usage(text.to_owned())
+}
+
+/// A number and its unit; seconds without one.
+fn relative_time(text: &str) -> Result<Duration, String> {
+    let expected = || format!("expected a number and s, m, h, d, w or y, such as 30d, not `{text}`");
+    let digits = text.trim_end_matches(|char: char| char.is_ascii_alphabetic());
+    let seconds = match text[digits.len()..].to_ascii_lowercase().as_str() {
+        "" | "s" => 1,
+        "m" => 60,
+        "h" => 3600,
+        "d" => 86_400,
+        "w" => 7 * 86_400,
+        "y" => 365 * 86_400,
+        _ => return Err(expected()),
+    };
+    let count: u64 = digits.parse().map_err(|_| expected())?;
+    count.checked_mul(seconds).map(Duration::from_secs).ok_or_else(expected)
+}
+
+fn header(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+#[expect(clippy::disallowed_methods, reason = "tokens end at a time of the world")]
+fn now() -> SystemTime {
+    SystemTime::now()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::relative_time;
+
+    #[test]
+    fn times_as_the_original_reads_them() {
+        for (text, seconds) in [
+            ("90", Some(90)),
+            ("90s", Some(90)),
+            ("5m", Some(300)),
+            ("1H", Some(3600)),
+            ("3d", Some(259_200)),
+            ("2w", Some(1_209_600)),
+            ("10y", Some(315_360_000)),
+            ("", None),
+            ("h", None),
+            ("5x", None),
+            ("5hh", None),
+            ("-1h", None),
+            ("99999999999999999y", None),
+        ] {
+            assert_eq!(relative_time(text).ok(), seconds.map(Duration::from_secs), "{text}");
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! All readers of this crate, given any bytes; `tests/format.rs` does the same with random ones.
+
+use delayed_delivery::format::{MAX_ENTRIES, Summary, read_names, read_segment};
+
+pub(crate) fn read_everything(input: &[u8]) {
+    assert!(Summary::read(input).map_or(0, |summary| summary.entries()) <= MAX_ENTRIES);
+    assert!(read_segment(input).map_or(0, |segment| segment.len()) <= input.len());
+    assert!(read_names(&String::from_utf8_lossy(input)).len() <= input.len());
+}

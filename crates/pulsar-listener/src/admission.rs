@@ -1,0 +1,110 @@
+//! How many connections the broker takes, in all and from one address; and who has to go for whom.
+//!
+//! Only those that have not introduced themselves have to: whoever opens sockets and says nothing keeps no client out.
+
+use std::net::IpAddr;
+use std::task::{Context, Poll};
+
+use connection_limit::{Full, Limits, Replaced, Seats};
+
+/// `None`: no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ConnectionLimits {
+    /// `brokerMaxConnections`
+    pub total: Option<usize>,
+    /// `brokerMaxConnectionsPerIp`
+    pub per_ip: Option<usize>,
+    /// `brokerMaxHalfOpenConnections`: those before the end of the handshake.
+    pub half_open: Option<usize>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Refused {
+    #[error("Reached the maximum number of connections")]
+    Total,
+    #[error("Reached the maximum number of connections on address {0}")]
+    PerIp(IpAddr),
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Admission(Seats);
+
+/// The place of one connection; dropping it frees the place.
+#[derive(Debug)]
+pub(super) struct Seat {
+    seat: connection_limit::Seat,
+    /// `None`: the peer has introduced itself, and the place is its own.
+    replaced: Option<Replaced>,
+}
+
+impl Admission {
+    pub(super) fn new(limits: ConnectionLimits) -> Self {
+        let ConnectionLimits { total, per_ip, half_open } = limits;
+        Self(Seats::new(Limits { in_all: total, by_address: per_ip, waiting: half_open }))
+    }
+
+    pub(super) fn admit(&self, ip: IpAddr) -> Result<Seat, Refused> {
+        match self.0.take(ip) {
+            Ok((seat, replaced)) => Ok(Seat { seat, replaced: Some(replaced) }),
+            Err(Full::InAll) => Err(Refused::Total),
+            Err(Full::ByAddress(ip)) => Err(Refused::PerIp(ip)),
+        }
+    }
+}
+
+impl Seat {
+    /// The peer has introduced itself.
+    pub(super) fn keep(&mut self) {
+        // Somebody else may just have got the place: that is heard of then.
+        if self.seat.begin() {
+            self.replaced = None;
+        }
+    }
+
+    /// Ready when somebody else has got the place.
+    pub(super) fn poll_replaced(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        match &mut self.replaced {
+            Some(replaced) => std::pin::Pin::new(replaced).poll(cx),
+            None => Poll::Pending,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_seat_is_free_again_after_its_connection() {
+        let a: IpAddr = [10, 0, 0, 1].into();
+        let b: IpAddr = [10, 0, 0, 2].into();
+        let admission = Admission::new(ConnectionLimits { total: Some(2), per_ip: Some(1), half_open: None });
+        let admit = |ip| {
+            admission.admit(ip).map(|mut seat| {
+                seat.keep();
+                seat
+            })
+        };
+        let first = admit(a).unwrap();
+        assert_eq!(admit(a).unwrap_err(), Refused::PerIp(a));
+        let _second = admit(b).unwrap();
+        assert_eq!(admit([10, 0, 0, 3].into()).unwrap_err(), Refused::Total);
+        drop(first);
+        let _third = admit(a).unwrap();
+        assert_eq!(admit([10, 0, 0, 3].into()).unwrap_err(), Refused::Total);
+    }
+
+    #[test]
+    fn only_who_has_not_introduced_himself_has_to_go() {
+        let ip: IpAddr = [10, 0, 0, 1].into();
+        let admission = Admission::new(ConnectionLimits { half_open: Some(2), ..ConnectionLimits::default() });
+        let mut seats: Vec<Seat> = (0..2).map(|_| admission.admit(ip).unwrap()).collect();
+        seats[0].keep();
+        seats.extend((0..3).map(|_| admission.admit(ip).unwrap()));
+        let is_replaced = |seat: &mut Seat| std::future::poll_fn(|cx| seat.poll_replaced(cx)).now_or_never().is_some();
+        let replaced: Vec<bool> = seats.iter_mut().map(is_replaced).collect();
+        assert_eq!(replaced, [false, true, true, false, false]);
+    }
+}

@@ -1,0 +1,308 @@
+//! Who a client is: what it shows with CONNECT, and again when that ends.
+//!
+//! What may happen when is decided by `session`; here credentials are handed to those who know them, and clients hear the outcome.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, SystemTime};
+
+use authentication::{Authenticator, Identity, OwnName, Presented, Refused};
+use authorization::Caller;
+use pulsar_proto::proto::{self, ServerError};
+use pulsar_proto::{Command, NO_REQUEST};
+use tokio::time::{Sleep, sleep};
+use tracing::info;
+
+use super::close_reason::CloseReason;
+use super::connection::Connection;
+use super::replies;
+use super::resources::Done;
+use super::session::{Breach, End, Peer, Verdict};
+
+/// How clients have to prove who they are.
+#[derive(Debug, Clone)]
+pub struct Authentication {
+    pub authenticator: Authenticator,
+    /// `authenticationRefreshCheckSeconds`: so long before its credentials end, a client is asked for new ones.
+    pub renewal_time: Duration,
+}
+
+/// What the client hears when it is asked for new credentials; its library knows the word.
+const RENEW: &[u8] = b"PulsarAuthRefresh";
+
+/// How often the clock is asked whether credentials have ended: it may be set while they hold.
+const LOOK: Duration = Duration::from_secs(60);
+
+/// Some clients fetch new credentials only when the old ones have ended. They have so long for it, at most.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// Somebody who has proved who he is.
+pub(super) struct Proved {
+    role: Arc<str>,
+    original: Option<Arc<str>>,
+    /// Of the two, the one whose credentials are renewed.
+    renewed: Identity,
+    /// When those of the other end, a proxy's: nobody can ask for them.
+    last_end: Option<SystemTime>,
+}
+
+/// Why somebody is not let in. The first of each is for him, the reason for the log.
+pub(super) enum NotLetIn {
+    Credentials(Refused),
+    Roles(Refused),
+    Version,
+    TooLarge,
+}
+
+/// Credentials on their way to those who know them. `data`: as they came.
+struct Shown {
+    method: String,
+    data: Vec<u8>,
+}
+
+/// The credentials of a connection.
+#[derive(Default)]
+pub(super) struct Credentials {
+    /// How those were shown that may have to be renewed; new ones come in the same way.
+    method: String,
+    expires: Option<SystemTime>,
+    /// See [`Proved::last_end`].
+    last_end: Option<SystemTime>,
+    /// When new ones are due, or the time for them is over.
+    end: Option<SystemTime>,
+    next_look: Option<Pin<Box<Sleep>>>,
+}
+
+impl Credentials {
+    fn end_at(&mut self, end: Option<SystemTime>) {
+        self.end = end.into_iter().chain(self.last_end).min();
+        self.next_look = None;
+    }
+
+    /// New ones are due `lead` before these expire, or half-way there. Who has answered with the old ones is asked once more at their end.
+    fn hold_until(&mut self, expires: Option<SystemTime>, lead: Duration, now: SystemTime) {
+        let lead = if expires == self.expires { Duration::ZERO } else { lead };
+        self.expires = expires;
+        self.end_at(expires.map(|end| end - lead.min(end.duration_since(now).unwrap_or_default() / 2)));
+    }
+
+    /// Ready when they have ended. To be told then when the next end is.
+    pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(end) = self.end else { return Poll::Pending };
+        loop {
+            let Ok(left) = end.duration_since(now()) else { return Poll::Ready(()) };
+            if left.is_zero() {
+                return Poll::Ready(());
+            }
+            let next = self.next_look.get_or_insert_with(|| Box::pin(sleep(left.min(LOOK))));
+            std::task::ready!(next.as_mut().poll(cx));
+            self.next_look = None;
+        }
+    }
+}
+
+impl Connection {
+    pub(super) fn peer_of(&self, connect: &proto::CommandConnect) -> Peer {
+        let flags = connect.feature_flags.unwrap_or_default();
+        // What a proxy has only told of somebody cannot be asked for again.
+        let is_somebodys_word = connect.original_principal.is_some() && !self.original_proves_itself();
+        let version = connect.client_version.clone();
+        Peer {
+            renews_credentials: flags.supports_auth_refresh() && !is_somebodys_word,
+            ..Peer::new(connect.protocol_version(), version, flags.supports_partial_producer())
+        }
+    }
+
+    fn original_proves_itself(&self) -> bool {
+        let authentication = self.shared.config.authentication.as_ref();
+        authentication.is_some_and(|authentication| authentication.authenticator.original_proves_itself())
+    }
+
+    /// Finds out whose credentials came with CONNECT or AUTH_RESPONSE; [`Self::let_in`] goes on from there.
+    pub(super) fn find_out_who(&mut self, command: Command) -> Result<(), CloseReason> {
+        let Some(Authentication { authenticator, .. }) = self.shared.config.authentication.clone() else {
+            return Ok(());
+        };
+        match command {
+            Command::Connect(connect) => {
+                let certificate = self.stream.certificate().map(<[u8]>::to_vec);
+                let method = method_of(&connect);
+                let is_of_original = connect.original_principal.is_some() && authenticator.original_proves_itself();
+                let original = connect.original_auth_method.clone().filter(|_| is_of_original);
+                self.credentials.method = original.unwrap_or_else(|| method.clone());
+                self.start(async move {
+                    Done::Proved(Box::new(prove(&authenticator, method, *connect, certificate.as_deref()).await))
+                });
+            }
+            Command::AuthResponse(response) => {
+                let shown = response.response.and_then(|response| response.auth_data);
+                let data = shown.ok_or(CloseReason::MissingField(proto::base_command::Type::AuthResponse))?;
+                let shown = Shown { method: self.credentials.method.clone(), data: data.to_vec() };
+                let (role, original) = (self.caller.role().map(Arc::from), self.caller.original().map(Arc::from));
+                self.start(async move {
+                    // Certificates need no renewal: their time is looked at by TLS.
+                    let renewed = shown.identity(&authenticator, None).await;
+                    let proved = renewed.map(|renewed| Proved {
+                        role: role.unwrap_or_default(),
+                        original,
+                        renewed,
+                        last_end: None,
+                    });
+                    Done::Proved(Box::new(proved.map_err(NotLetIn::Credentials)))
+                });
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Answers somebody of whom it has become known who he is, or that he has not proved it.
+    pub(super) fn let_in(&mut self) -> Result<(), CloseReason> {
+        let Some(result) = self.proved.take() else { return Ok(()) };
+        let proved = result.map_err(|why| self.turn_away(&why))?;
+        let verdict = self.session.proved(proved.renewed.role.clone());
+        if let Verdict::Close(breach) = verdict {
+            info!(reason = %breach, "a client was sent away");
+            return Err(CloseReason::Session(breach));
+        }
+        let can_be_asked = self.session.peer().is_some_and(|peer| peer.renews_credentials);
+        let lead = if can_be_asked { self.renewal_time() } else { Duration::ZERO };
+        self.credentials.last_end = self.credentials.last_end.or(proved.last_end);
+        self.credentials.hold_until(proved.renewed.expires, lead, now());
+        if verdict == Verdict::Welcome {
+            self.peer.role = Some(proved.original.clone().unwrap_or_else(|| proved.role.clone()));
+            self.caller = Caller::new(Some(proved.role), proved.original, self.caller.address());
+            self.welcome();
+        }
+        Ok(())
+    }
+
+    pub(super) fn turn_away(&mut self, why: &NotLetIn) -> CloseReason {
+        let method: String = self.credentials.method.escape_debug().take(32).collect();
+        info!(cnx = %self.address, method, reason = %why.reason(), "a client was not let in");
+        self.answer(why.answer());
+        CloseReason::NotLetIn
+    }
+
+    fn renewal_time(&self) -> Duration {
+        self.shared.config.authentication.as_ref().map_or(Duration::ZERO, |authentication| authentication.renewal_time)
+    }
+
+    /// New credentials are due, or the time for them is over.
+    pub(super) fn ask_for_credentials(&mut self) -> Result<(), CloseReason> {
+        let end = match self.credentials.end == self.credentials.last_end {
+            true => End::Close(Breach::CredentialsEnded),
+            false => self.session.credentials_end(),
+        };
+        match end {
+            End::Challenge => {
+                let grace = GRACE.min(self.renewal_time());
+                self.credentials.end_at(self.credentials.expires.map(|end| end.max(now()) + grace));
+                let challenge = proto::AuthData {
+                    auth_method_name: Some(self.credentials.method.clone()),
+                    auth_data: Some(RENEW.into()),
+                };
+                self.answer(Command::AuthChallenge(proto::CommandAuthChallenge {
+                    server_version: None,
+                    challenge: Some(challenge),
+                    protocol_version: self.session.peer().map(|peer| peer.protocol_version),
+                }));
+                Ok(())
+            }
+            End::Close(breach) => {
+                info!(reason = %breach, "a client was sent away");
+                Err(CloseReason::Session(breach))
+            }
+        }
+    }
+}
+
+impl Shown {
+    async fn identity(&self, authenticator: &Authenticator, certificate: Option<&[u8]>) -> Result<Identity, Refused> {
+        authenticator.authenticate(Presented { method: &self.method, data: &self.data, certificate }).await
+    }
+}
+
+impl NotLetIn {
+    fn answer(&self) -> Command {
+        let (error, message) = match self {
+            Self::Credentials(_) | Self::TooLarge => (ServerError::AuthenticationError, "Failed to authenticate"),
+            Self::Roles(_) => (ServerError::AuthorizationError, "Invalid roles."),
+            Self::Version => {
+                (ServerError::AuthorizationError, "Must not set proxyVersion without connecting as a ProxyRole.")
+            }
+        };
+        replies::error(NO_REQUEST, error, message)
+    }
+
+    fn reason(&self) -> String {
+        match self {
+            Self::Credentials(refused) | Self::Roles(refused) => refused.to_string(),
+            Self::TooLarge => "it sends a frame larger than any credentials".to_owned(),
+            Self::Version => "it names the version of a proxy, and is not one of proxyRoles".to_owned(),
+        }
+    }
+}
+
+/// Clients of old have a number for it. Without any there are no credentials.
+fn method_of(connect: &proto::CommandConnect) -> String {
+    match (&connect.auth_method_name, connect.auth_method) {
+        (Some(name), _) => name.clone(),
+        (None, Some(_)) => match connect.auth_method() {
+            proto::AuthMethod::None => "none",
+            proto::AuthMethod::YcaV1 => "ycav1",
+            proto::AuthMethod::Athens => "athens",
+        }
+        .to_owned(),
+        (None, None) => "none".to_owned(),
+    }
+}
+
+async fn prove(
+    authenticator: &Authenticator,
+    method: String,
+    connect: proto::CommandConnect,
+    certificate: Option<&[u8]>,
+) -> Result<Proved, NotLetIn> {
+    let shown = Shown { method, data: connect.auth_data.unwrap_or_default().to_vec() };
+    let identity = shown.identity(authenticator, certificate).await.map_err(NotLetIn::Credentials)?;
+    let role = identity.role.clone();
+    let (original, renewed, last_end) = match connect.original_principal {
+        Some(_) if authenticator.original_proves_itself() => {
+            let original = Shown {
+                method: connect.original_auth_method.unwrap_or_else(|| "none".to_owned()),
+                data: connect.original_auth_data.unwrap_or_default().into_bytes(),
+            };
+            // The certificate is the proxy's.
+            let original = original.identity(authenticator, None).await.map_err(NotLetIn::Credentials)?;
+            (Some(original.role.clone()), original, identity.expires)
+        }
+        original => (original.filter(|name| !name.is_empty()).map(Arc::from), identity, None),
+    };
+    authenticator.check_original(&role, original.as_deref(), OwnName::Refused).map_err(NotLetIn::Roles)?;
+    if connect.proxy_version.is_some() && authenticator.is_no_proxy(&role) {
+        return Err(NotLetIn::Version);
+    }
+    Ok(Proved { role, original, renewed, last_end })
+}
+
+#[expect(clippy::disallowed_methods, reason = "the shell reads the clock for its cores")]
+fn now() -> SystemTime {
+    SystemTime::now()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_credentials_are_due_before_the_old_ones_end() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let mut credentials = Credentials { last_end: Some(at(3000)), ..Credentials::default() };
+        for (now, expires, due) in [(0, 1000, 940), (940, 1000, 1000), (1000, 1020, 1010), (1010, 9000, 3000)] {
+            credentials.hold_until(Some(at(expires)), Duration::from_secs(60), at(now));
+            assert_eq!(credentials.end, Some(at(due)), "at {now}");
+        }
+    }
+}

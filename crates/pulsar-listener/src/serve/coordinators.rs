@@ -1,0 +1,223 @@
+//! What clients ask of coordinators of transactions, and coordinators of topics.
+
+use std::sync::Arc;
+
+use authorization::{Caller, Right, TopicOperation};
+use broker::door::{
+    AckedEntry, Acks, Broker, BrokerError, BrokerErrorKind, CoordinatorError, CoordinatorRequest, NotLetIn, Object,
+    Outcome, Part, Participant, Refusal, TransactionOwner, TransactionalAck, TxnId, coordinators_topic, is_system,
+};
+use pulsar_proto::proto::command_ack::AckType;
+use pulsar_proto::proto::{self, ServerError, TxnAction};
+use pulsar_proto::{Command, TopicName};
+
+use super::super::connection::Connection;
+use super::super::replies;
+use super::super::resources::Done;
+use super::super::rights::{COORDINATORS, check};
+
+impl Connection {
+    pub(super) fn connect_coordinator(&mut self, request: proto::CommandTcClientConnectRequest) {
+        let proto::CommandTcClientConnectRequest { request_id, tc_id } = request;
+        self.with_transactions(request_id, move |broker, caller| async move {
+            let connected = async {
+                may_use_coordinator(&broker, &caller, tc_id).await?;
+                broker.connect_coordinator(tc_id).await
+            };
+            Some(replies::coordinator_connected(request_id, connected.await))
+        });
+    }
+
+    pub(super) fn begin_transaction(&mut self, request: proto::CommandNewTxn) {
+        let (request_id, coordinator) = (request.request_id, request.tc_id());
+        let ttl_ms = request.txn_ttl_millis();
+        self.with_transactions(request_id, move |broker, caller| async move {
+            let answer = |id, refused| Some(replies::transaction_begun(request_id, coordinator, id, refused));
+            if let Err(refused) = may_use_coordinator(&broker, &caller, coordinator).await {
+                return answer(None, Some((replies::server_error(refused.kind), refused.message)));
+            }
+            let what = CoordinatorRequest::Begin { ttl_ms, owner: role_of(&caller) };
+            match broker.ask_coordinator(coordinator, what).await {
+                // The original says nothing, and clients wait and try again.
+                Err(CoordinatorError::Refused(Refusal::TooMany { .. })) => None,
+                result => answer(result.as_ref().ok().copied(), replies::transaction_error(&result)),
+            }
+        });
+    }
+
+    pub(super) fn add_topics_to_transaction(&mut self, request: proto::CommandAddPartitionToTxn) {
+        let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
+        let topics = request.partitions.into_iter().map(|name| Participant::Topic(name.into())).collect();
+        self.with_transactions(request_id, move |broker, caller| async move {
+            Some(replies::topics_added(request_id, id, join(&broker, &caller, id, topics).await))
+        });
+    }
+
+    pub(super) fn add_subscriptions_to_transaction(&mut self, request: proto::CommandAddSubscriptionToTxn) {
+        let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
+        let participant = |one: proto::Subscription| Participant::Subscription {
+            topic: one.topic.into(),
+            name: one.subscription.into(),
+        };
+        let subscriptions = request.subscription.into_iter().map(participant).collect();
+        self.with_transactions(request_id, move |broker, caller| async move {
+            Some(replies::subscriptions_added(request_id, id, join(&broker, &caller, id, subscriptions).await))
+        });
+    }
+
+    pub(super) fn end_transaction(&mut self, request: &proto::CommandEndTxn) {
+        let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
+        let outcome = match outcome_of(request.txn_action) {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                return self.answer(replies::transaction_ended(
+                    request_id,
+                    id,
+                    Some((ServerError::UnknownError, error.message)),
+                ));
+            }
+        };
+        self.with_transactions(request_id, move |broker, caller| async move {
+            let what = CoordinatorRequest::End { id, caller: owner_of(&broker, &caller).await, outcome };
+            let result = broker.ask_coordinator(id.coordinator, what).await;
+            Some(replies::transaction_ended(request_id, id, replies::transaction_error(&result)))
+        });
+    }
+
+    /// A coordinator of another broker ends a transaction in a topic that is served here.
+    pub(super) fn end_transaction_in_topic(&mut self, request: proto::CommandEndTxnOnPartition) {
+        let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
+        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        self.start(async move {
+            let ended = async {
+                let topic = may_take_part(&broker, &caller, Right::SuperUser, request.topic(), None).await?;
+                let oldest = oldest_of(request.txnid_least_bits_of_low_watermark);
+                broker.end_transaction_in_topic(&topic, id, outcome_of(request.txn_action)?, oldest).await
+            };
+            Done::Answer(replies::transaction_ended_in_topic(request_id, id, ended.await))
+        });
+    }
+
+    /// The same on a subscription. A broker without transactions has not read what they hold there.
+    pub(super) fn end_transaction_on_subscription(&mut self, request: proto::CommandEndTxnOnSubscription) {
+        let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
+        let proto::Subscription { topic, subscription } = request.subscription.unwrap_or_default();
+        let (outcome, oldest) = (outcome_of(request.txn_action), oldest_of(request.txnid_least_bits_of_low_watermark));
+        self.with_transactions(request_id, move |broker, caller| async move {
+            let ended = async {
+                let topic = may_take_part(&broker, &caller, Right::SuperUser, &topic, None).await?;
+                broker.end_transaction_on_subscription(&topic, &subscription, id, outcome?, oldest).await
+            };
+            Some(replies::transaction_ended_on_subscription(request_id, id, ended.await))
+        });
+    }
+
+    fn with_transactions<F: Future<Output = Option<Command>> + Send>(
+        &mut self,
+        request_id: u64,
+        answer: impl FnOnce(Broker, Caller) -> F + Send + 'static,
+    ) {
+        if !self.shared.broker.has_transactions() {
+            return self.refuse_transaction(request_id);
+        }
+        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        self.start(async move { answer(broker, caller).await.map_or(Done::Nothing, Done::Answer) });
+    }
+}
+
+/// What a command that names a transaction acknowledges, or why that cannot be told.
+pub(super) fn transactional_ack(ack: &proto::CommandAck) -> Result<TransactionalAck, &'static str> {
+    let named = |id: &proto::MessageIdData| {
+        let part = match u32::try_from(id.batch_size()) {
+            Ok(batch @ 1..) => Part::acknowledged(batch, &id.ack_set),
+            Ok(0) | Err(_) => Part::without_size(&id.ack_set),
+        };
+        let entry = AckedEntry::new(id.ledger_id as i64, id.entry_id as i64);
+        part.map(|part| (entry, part)).ok_or("the acknowledgement names no message of its batch")
+    };
+    let acks = match (AckType::try_from(ack.ack_type), &ack.message_id[..]) {
+        (Ok(AckType::Individual), ids) => Acks::Individual(ids.iter().map(named).collect::<Result<_, _>>()?),
+        (Ok(AckType::Cumulative), [id]) => named(id).map(|(entry, part)| Acks::Cumulative(entry, part))?,
+        (Ok(AckType::Cumulative), _) => return Err("a cumulative acknowledgement has to name one message"),
+        (Err(_), _) => return Err("the acknowledgement is neither individual nor cumulative"),
+    };
+    Ok(TransactionalAck { id: TxnId::new(ack.txnid_most_bits(), ack.txnid_least_bits()), acks })
+}
+
+fn outcome_of(action: Option<i32>) -> Result<Outcome, BrokerError> {
+    let action = action.and_then(|action| TxnAction::try_from(action).ok());
+    action
+        .map(Outcome::from)
+        .ok_or_else(|| BrokerError::new(BrokerErrorKind::Unknown, "the command does not say how the transaction ends"))
+}
+
+/// All up to the low watermark are over: it is -1 where the first is still there.
+fn oldest_of(low_watermark: Option<u64>) -> Option<u64> {
+    low_watermark.map(|over| over.wrapping_add(1))
+}
+
+async fn may_use_coordinator(broker: &Broker, caller: &Caller, coordinator: u64) -> Result<(), BrokerError> {
+    if !broker.asks_for_rights() {
+        return Ok(());
+    }
+    let all = coordinators_topic();
+    let own = u16::try_from(coordinator).map(|index| all.partition(index.into()));
+    check(broker, caller, COORDINATORS, Object::Topic(&own.unwrap_or(all)), "use transactions").await
+}
+
+/// Whose transactions he begins; `None`: nobody says who he is.
+fn role_of(caller: &Caller) -> Option<Arc<str>> {
+    caller.original().or(caller.role()).map(Arc::from)
+}
+
+/// Whose transactions he may go on with: a super-user with everybody's.
+async fn owner_of(broker: &Broker, caller: &Caller) -> TransactionOwner {
+    let is_super_user = broker.asks_for_rights() && broker.may(caller, Right::SuperUser, Object::Cluster).await.is_ok();
+    role_of(caller).filter(|_| !is_super_user).map_or(TransactionOwner::Anybody, TransactionOwner::Role)
+}
+
+async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Participant>) -> replies::Refused {
+    for participant in &participants {
+        // Whoever may not write or read there must not end anything there, either.
+        let (operation, subscription) = match participant {
+            Participant::Topic(_) => (TopicOperation::Produce, None),
+            Participant::Subscription { name, .. } => (TopicOperation::Consume, Some(&**name)),
+        };
+        if let Err(refused) =
+            may_take_part(broker, caller, Right::Topic(operation), participant.topic(), subscription).await
+        {
+            return Some((replies::server_error(refused.kind), refused.message));
+        }
+    }
+    let what = CoordinatorRequest::Join { id, caller: owner_of(broker, caller).await, participants };
+    replies::transaction_error(&broker.ask_coordinator(id.coordinator, what).await)
+}
+
+/// The topic, if the caller has the right.
+async fn may_take_part(
+    broker: &Broker,
+    caller: &Caller,
+    right: Right,
+    name: &str,
+    subscription: Option<&str>,
+) -> Result<TopicName, BrokerError> {
+    let topic = TopicName::parse(name).ok().filter(can_take_part).ok_or_else(|| {
+        let message = format!("`{name}` is no topic that can take part in a transaction");
+        BrokerError::new(BrokerErrorKind::InvalidTopicName, message)
+    })?;
+    let object = subscription.map_or(Object::Topic(&topic), |name| Object::Subscription(&topic, name));
+    match broker.may(caller, right, object).await {
+        Ok(()) => Ok(topic),
+        Err(NotLetIn::Undecided(error)) => Err(error),
+        Err(NotLetIn::Denied(denied)) => {
+            let message =
+                format!("Client is not authorized to take part in a transaction with topic {topic}: {denied}");
+            Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))
+        }
+    }
+}
+
+/// Not those of the brokers: a marker in a coordinator's log would keep it from ever beginning again.
+fn can_take_part(topic: &TopicName) -> bool {
+    topic.is_persistent() && !is_system(topic)
+}

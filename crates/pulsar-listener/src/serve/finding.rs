@@ -1,0 +1,258 @@
+//! Finding topics: lookup, partitions, lists.
+
+use std::sync::Arc;
+
+use authorization::Right;
+use broker::door::{BrokerError, BrokerErrorKind, Lookup, Object, TopicPattern, TopicsMode};
+use pulsar_proto::proto::{self, ServerError};
+use pulsar_proto::{NamespaceName, TopicName};
+use tokio::sync::oneshot;
+
+use super::super::close_reason::CloseReason;
+use super::super::connection::Connection;
+use super::super::replies;
+use super::super::resources::{Done, Watched};
+use super::super::rights::{Guest, PARTITION_METADATA, Place, check};
+use super::unix_ms;
+
+impl Connection {
+    pub(super) fn lookup(&mut self, request: proto::CommandLookupTopic, right: Right) {
+        let request_id = request.request_id;
+        let topic = match TopicName::parse(&request.topic) {
+            Ok(topic) => topic,
+            Err(error) => {
+                return self.answer(replies::lookup_failed(
+                    request_id,
+                    ServerError::InvalidTopicName,
+                    invalid_topic(&error),
+                ));
+            }
+        };
+        let Ok(permit) = Arc::clone(&self.shared.lookups).try_acquire_owned() else {
+            let error = ServerError::TooManyRequests;
+            return self.answer(replies::lookup_failed(request_id, error, TOO_MANY_LOOKUPS.into()));
+        };
+        let (broker, standalone) = (self.shared.broker.clone(), self.shared.config.standalone);
+        let caller = self.caller.clone();
+        self.start(async move {
+            let mut result = match check(&broker, &caller, right, Object::Topic(&topic), "Lookup").await {
+                Ok(()) => broker.lookup(&topic).await,
+                Err(refused) => Err(refused),
+            };
+            drop(permit);
+            if let Some(listener) = request.advertised_listener_name.filter(|name| !name.trim().is_empty()) {
+                let missing = || format!("the broker do not have {listener} listener");
+                let through = |found: Lookup| {
+                    // Where nothing has a name, only HTTP tells the one address under any.
+                    let found = Some(found).filter(|found| found.listeners.is_some());
+                    let found = found.and_then(|found| found.through(&listener));
+                    found.ok_or_else(|| BrokerError::new(BrokerErrorKind::ServiceNotReady, missing()))
+                };
+                result = result.and_then(through);
+            }
+            Done::Answer(replies::lookup(request_id, standalone, result))
+        });
+    }
+
+    pub(super) fn partition_metadata(&mut self, request: proto::CommandPartitionedTopicMetadata, right: Right) {
+        let request_id = request.request_id;
+        let topic = match TopicName::parse(&request.topic) {
+            Ok(topic) => topic,
+            Err(error) => {
+                return self.answer(replies::partitions_failed(
+                    request_id,
+                    ServerError::InvalidTopicName,
+                    invalid_topic(&error),
+                ));
+            }
+        };
+        let Ok(permit) = Arc::clone(&self.shared.lookups).try_acquire_owned() else {
+            let error = ServerError::TooManyRequests;
+            return self.answer(replies::partitions_failed(request_id, error, TOO_MANY_LOOKUPS.into()));
+        };
+        let (broker, auto_create) = (self.shared.broker.clone(), request.metadata_auto_creation_enabled());
+        let caller = self.caller.clone();
+        self.start(async move {
+            let asked = check(&broker, &caller, right, Object::Topic(&topic), PARTITION_METADATA);
+            let result = match asked.await {
+                Ok(()) => broker.partitions(&topic, auto_create).await,
+                Err(refused) => Err(refused),
+            };
+            drop(permit);
+            Done::Answer(replies::partitions(request_id, result))
+        });
+    }
+
+    pub(super) fn topics_of_namespace(
+        &mut self,
+        request: proto::CommandGetTopicsOfNamespace,
+        right: Right,
+    ) -> Result<(), CloseReason> {
+        use proto::command_get_topics_of_namespace::Mode;
+        let request_id = request.request_id;
+        let mode = match request.mode() {
+            Mode::Persistent => TopicsMode::Persistent,
+            Mode::NonPersistent => TopicsMode::NonPersistent,
+            Mode::All => TopicsMode::All,
+        };
+        let Ok(namespace) = NamespaceName::parse(&request.namespace) else {
+            return Err(CloseReason::BadNamespace(request.namespace));
+        };
+        let Ok(permit) = Arc::clone(&self.shared.lookups).try_acquire_owned() else {
+            self.answer(replies::error(request_id, ServerError::TooManyRequests, TOO_MANY_LOOKUPS));
+            return Ok(());
+        };
+        self.shared.listings.told(&self.asker(), &namespace, request.topics_hash.is_none(), unix_ms());
+        // Clients apply a pattern that is too long for us to a list that is not filtered.
+        let pattern =
+            request.topics_pattern.filter(|pattern| !pattern.is_empty() && self.may_evaluate(pattern).is_ok());
+        let pattern = match pattern.as_deref().map(TopicPattern::parse).transpose() {
+            Ok(pattern) => pattern,
+            Err(error) => {
+                self.answer(replies::error(request_id, ServerError::UnknownError, error.message));
+                return Ok(());
+            }
+        };
+        let (shared, caller, is_filtered) = (self.shared.clone(), self.caller.clone(), pattern.is_some());
+        self.start(async move {
+            let broker = shared.broker.clone();
+            let asked = check(&broker, &caller, right, Object::Namespace(&namespace), "GetTopicsOfNamespace");
+            let result = match asked.await {
+                Ok(()) => {
+                    shared
+                        .aside
+                        .run(async move { broker.matching_topics(&namespace, mode, pattern.as_ref()).await })
+                        .await
+                }
+                Err(refused) => Err(refused),
+            };
+            drop(permit);
+            let known_hash = request.topics_hash.as_deref();
+            Done::Answer(replies::topics(request_id, known_hash, is_filtered, result))
+        });
+        Ok(())
+    }
+
+    /// Why a pattern is not looked at.
+    fn may_evaluate(&self, pattern: &str) -> Result<(), String> {
+        match self.shared.broker.config().max_topics_pattern_chars {
+            None => Err("Evaluating subscription patterns is disabled.".to_owned()),
+            Some(max) if pattern.chars().count() > max => Err(format!("Pattern longer than maximum: {max}")),
+            Some(_) => Ok(()),
+        }
+    }
+
+    pub(super) fn watch_topic_list(&mut self, request: proto::CommandWatchTopicList) -> Result<(), CloseReason> {
+        let proto::CommandWatchTopicList { request_id, watcher_id, .. } = request;
+        let Ok(namespace) = NamespaceName::parse(&request.namespace) else {
+            return Err(CloseReason::BadNamespace(request.namespace));
+        };
+        let refusal = match self.may_evaluate(&request.topics_pattern) {
+            Err(reason) => Some((ServerError::NotAllowedError, reason)),
+            Ok(()) if self.watchers.contains_key(&watcher_id) => {
+                Some((ServerError::ServiceNotReady, "Watcher id is already present on the connection".to_owned()))
+            }
+            Ok(()) if self.watchers.len() >= MAX_WATCHERS => {
+                Some((ServerError::TooManyRequests, format!("there are {MAX_WATCHERS} watchers on the connection")))
+            }
+            Ok(()) => None,
+        };
+        if let Some((error, reason)) = refusal {
+            let message = format!("Unable to create topic list watcher: {reason}");
+            self.answer(replies::error(request_id, error, message));
+            return Ok(());
+        }
+        let pattern = match TopicPattern::parse(&request.topics_pattern) {
+            Ok(pattern) => pattern,
+            Err(error) => {
+                self.answer(replies::error(request_id, ServerError::UnknownError, error.message));
+                return Ok(());
+            }
+        };
+        self.shared.listings.told(&self.asker(), &namespace, request.topics_hash.is_none(), unix_ms());
+        let (wanted, given_up) = oneshot::channel();
+        let place = Place::Watch { namespace: namespace.clone() };
+        self.note_guest(Guest::Watcher(watcher_id), request_id, &place);
+        self.watchers.insert(watcher_id, wanted);
+        let (shared, caller) = (self.shared.clone(), self.caller.clone());
+        self.start_watching(given_up, async move {
+            let broker = shared.broker.clone();
+            let result = match place.admit(&broker, &caller).await {
+                Ok(()) => shared.aside.run(async move { broker.watch_topics(&namespace, pattern).await }).await,
+                Err(refused) => Err(refused),
+            };
+            Watched::Listed { watcher_id, request_id, known_hash: request.topics_hash, result }
+        });
+        Ok(())
+    }
+
+    /// Runs one step of a watcher, until it is closed.
+    fn start_watching(
+        &mut self,
+        mut given_up: oneshot::Receiver<()>,
+        step: impl Future<Output = Watched> + Send + 'static,
+    ) {
+        self.start(async move {
+            // Closed comes first: nothing more is said then, and nothing else is lost.
+            tokio::select! {
+                biased;
+                _ = &mut given_up => Done::Nothing,
+                watched = step => Done::Watched(Box::new(watched), given_up),
+            }
+        });
+    }
+
+    /// A step of a watcher has come to its end, and the next one begins.
+    pub(in super::super) fn on_watched(&mut self, watched: Watched, given_up: oneshot::Receiver<()>) {
+        let (watcher_id, watcher) = match watched {
+            Watched::Listed { watcher_id, request_id, known_hash, result: Ok(watcher) } => {
+                let topics = watcher.topics().map(str::to_owned).collect();
+                self.answer(replies::watching(request_id, watcher_id, known_hash.as_deref(), topics));
+                (watcher_id, watcher)
+            }
+            Watched::Listed { watcher_id, request_id, result: Err(error), .. } => {
+                self.watchers.remove(&watcher_id);
+                return self.answer(replies::refused(request_id, error));
+            }
+            Watched::Changed { watcher_id, watcher, change } => {
+                self.shared.listings.told(&self.asker(), watcher.namespace(), false, unix_ms());
+                self.answer(replies::topics_changed(watcher_id, change, &watcher.topics().collect::<Vec<_>>()));
+                (watcher_id, watcher)
+            }
+            Watched::Stopping => return,
+        };
+        self.start_watching(given_up, async move {
+            let mut watcher = watcher;
+            match watcher.changed().await {
+                Some(change) => Watched::Changed { watcher_id, watcher, change },
+                None => Watched::Stopping,
+            }
+        });
+    }
+
+    pub(super) fn close_topic_watcher(&mut self, close: proto::CommandWatchTopicListClose) {
+        // What ends it is that nobody wants it.
+        self.watchers.remove(&close.watcher_id);
+        self.answer(replies::success(close.request_id));
+    }
+
+    /// The topic, or an ERROR.
+    pub(super) fn topic(&mut self, request_id: u64, name: &str) -> Option<TopicName> {
+        match TopicName::parse(name) {
+            Ok(topic) => Some(topic),
+            Err(error) => {
+                self.answer(replies::error(request_id, ServerError::InvalidTopicName, invalid_topic(&error)));
+                None
+            }
+        }
+    }
+}
+
+/// Of one connection; each holds the names of its topics.
+const MAX_WATCHERS: usize = 1000;
+
+const TOO_MANY_LOOKUPS: &str = "Failed due to too many pending lookup requests";
+
+fn invalid_topic(error: &impl std::fmt::Display) -> String {
+    format!("Invalid topic name: {error}")
+}

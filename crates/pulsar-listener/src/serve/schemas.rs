@@ -1,0 +1,115 @@
+//! Schemas of topics on the wire.
+
+use authorization::Right;
+use broker::door::{Object, Schema, SchemaType};
+use pulsar_proto::proto::{self, KeyValue, ServerError};
+use pulsar_proto::{Command, TopicName};
+
+use super::super::connection::Connection;
+use super::super::replies;
+use super::super::resources::Done;
+use super::super::rights::check;
+use super::properties;
+
+impl Connection {
+    pub(super) fn get_schema(&mut self, request: proto::CommandGetSchema, right: Right) {
+        let request_id = request.request_id;
+        let failed = move |error: ServerError, message: String| {
+            proto::CommandGetSchemaResponse {
+                request_id,
+                error_code: Some(error as i32),
+                error_message: Some(message),
+                ..Default::default()
+            }
+            .into()
+        };
+        let version = match request.schema_version.as_deref().map(<[u8; 8]>::try_from) {
+            Some(Err(_)) => return self.answer(failed(ServerError::IncompatibleSchema, "Empty schema version".into())),
+            Some(Ok(bytes)) => Some(i64::from_be_bytes(bytes)),
+            None => None,
+        };
+        let topic = match TopicName::parse(&request.topic) {
+            Ok(topic) => topic,
+            Err(error) => return self.answer(failed(ServerError::InvalidTopicName, error.to_string())),
+        };
+        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        self.start(async move {
+            let found = match check(&broker, &caller, right, Object::Topic(&topic), "Get Schema").await {
+                Ok(()) => broker.schema(&topic, version).await,
+                Err(refused) => Err(refused),
+            };
+            Done::Answer(match found {
+                Ok(Some(found)) => proto::CommandGetSchemaResponse {
+                    request_id,
+                    schema: Some(on_wire(topic.schema_id(), found.schema)),
+                    schema_version: Some(replies::schema_version(Some(found.version))),
+                    ..Default::default()
+                }
+                .into(),
+                Ok(None) => failed(ServerError::TopicNotFound, "Topic not found or no-schema".into()),
+                Err(error) => failed(replies::server_error(error.kind), error.message),
+            })
+        });
+    }
+
+    pub(super) fn get_or_create_schema(&mut self, request: proto::CommandGetOrCreateSchema, right: Right) {
+        let request_id = request.request_id;
+        let failed = move |error: ServerError, message: String| {
+            Command::GetOrCreateSchemaResponse(proto::CommandGetOrCreateSchemaResponse {
+                request_id,
+                error_code: Some(error as i32),
+                error_message: Some(message),
+                schema_version: None,
+            })
+        };
+        let topic = match TopicName::parse(&request.topic) {
+            Ok(topic) => topic,
+            Err(error) => return self.answer(failed(ServerError::InvalidTopicName, error.to_string())),
+        };
+        let schema = match registrable(request.schema) {
+            Ok(schema) => schema,
+            Err(message) => return self.answer(failed(ServerError::IncompatibleSchema, message)),
+        };
+        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        self.start(async move {
+            let registered = match check(&broker, &caller, right, Object::Topic(&topic), "Get or Create Schema").await {
+                Ok(()) => broker.get_or_create_schema(&topic, &schema).await,
+                Err(refused) => Err(refused),
+            };
+            Done::Answer(match registered {
+                Ok(version) => Command::GetOrCreateSchemaResponse(proto::CommandGetOrCreateSchemaResponse {
+                    request_id,
+                    schema_version: Some(replies::schema_version(Some(version))),
+                    ..Default::default()
+                }),
+                Err(error) => failed(replies::server_error(error.kind), error.message),
+            })
+        });
+    }
+}
+
+/// Of a producer or consumer: `None` for plain bytes.
+///
+/// # Errors
+/// No type that a topic can have.
+pub(super) fn schema_of(schema: Option<proto::Schema>) -> Result<Option<Schema>, String> {
+    let schema = schema.map(registrable).transpose()?;
+    Ok(schema.filter(|schema| schema.kind != SchemaType::None))
+}
+
+/// Whoever asks for a version gets one, also for bytes: the Go client looks it up for every message.
+fn registrable(schema: proto::Schema) -> Result<Schema, String> {
+    match SchemaType::from_wire(schema.r#type) {
+        Some(kind) => Ok(Schema { kind, data: schema.schema_data, properties: properties(schema.properties) }),
+        None => Err(format!("schema type {} cannot be registered", schema.r#type)),
+    }
+}
+
+fn on_wire(name: String, schema: Schema) -> proto::Schema {
+    proto::Schema {
+        name,
+        schema_data: schema.data,
+        r#type: schema.kind.wire(),
+        properties: schema.properties.into_iter().map(|(key, value)| KeyValue { key, value }).collect(),
+    }
+}

@@ -1,0 +1,69 @@
+//! Transactions that are not there: whoever asks for them hears so at once. Where they are switched off, so does whoever runs the broker.
+
+use authorization::Right;
+use broker::door::{BrokerError, BrokerErrorKind, Object, TxnId, is_coordinator};
+use pulsar_proto::TopicName;
+use tracing::warn;
+
+use super::super::connection::Connection;
+use super::super::replies;
+use super::super::resources::Done;
+use super::super::rights::check;
+
+/// The topic, if it stands for a coordinator.
+pub(super) fn coordinator(topic: &str) -> Option<TopicName> {
+    TopicName::parse(topic).ok().filter(is_coordinator)
+}
+
+impl Connection {
+    /// Whether a message or an acknowledgement may name the transaction.
+    pub(super) fn check_transaction(&mut self, id: TxnId) -> Result<(), &'static str> {
+        if !self.shared.broker.has_transactions() {
+            return Err(replies::NO_TRANSACTIONS);
+        }
+        if self.last_transaction != Some(id) && !self.shared.broker.may_have_transaction(id) {
+            return Err("no coordinator has begun a transaction with this id");
+        }
+        self.last_transaction = Some(id);
+        Ok(())
+    }
+
+    pub(super) fn refuse_transaction(&mut self, request_id: u64) {
+        self.note_transactions();
+        self.answer(replies::no_transactions(request_id));
+    }
+
+    /// A client that is built with transactions looks for the coordinators first. Only this refusal ends its start: it would wait
+    /// without end after those of [`Self::refuse_transaction`]. Another broker of the cluster may have what it looks for.
+    pub(super) fn look_up_coordinator(&mut self, request_id: u64, topic: TopicName, right: Right) {
+        let (broker, standalone) = (self.shared.broker.clone(), self.shared.config.standalone);
+        let caller = self.caller.clone();
+        self.start(async move {
+            let found = match check(&broker, &caller, right, Object::Topic(&topic), "Lookup").await {
+                Ok(()) => broker.lookup(&topic).await,
+                Err(refused) => Err(refused),
+            };
+            match found {
+                Err(error) if error.kind == BrokerErrorKind::NotAllowed => Done::NoCoordinator { request_id, error },
+                result => Done::Answer(replies::lookup(request_id, standalone, result)),
+            }
+        });
+    }
+
+    pub(in super::super) fn refuse_coordinator(&mut self, request_id: u64, error: BrokerError) {
+        self.note_transactions();
+        self.answer(replies::lookup(request_id, self.shared.config.standalone, Err(error)));
+    }
+
+    /// Once for each connection.
+    fn note_transactions(&mut self) {
+        if !std::mem::replace(&mut self.asked_for_transactions, true) {
+            let client = self.peer.client_version.as_deref().unwrap_or_default();
+            warn!(
+                cnx = %self.address,
+                client,
+                "refused a client that is built with transactions (`enableTransaction`): transactionCoordinatorEnabled is false"
+            );
+        }
+    }
+}
