@@ -6,7 +6,7 @@ import subprocess
 
 import languages
 
-REQUESTS = pathlib.Path(__file__).parents[2] / "crates/admin-cli/tests/requests.tsv"
+REQUESTS = pathlib.Path(__file__).parents[2] / "crates/tools/admin-cli/tests/requests.tsv"
 
 
 def main():

@@ -83,7 +83,7 @@ topicPolicies get-max-producers t/n/one -> 7\\n
 topicPolicies remove-max-producers t/n/one -> \\n
 topics set-message-ttl t/n/one -t 1m -> \\n
 topics get-message-ttl t/n/one -> 60\\n
-schemas upload t/n/one -f crates/admin-cli/tests/schema.json -> \\n
+schemas upload t/n/one -f crates/tools/admin-cli/tests/schema.json -> \\n
 schemas get t/n/one -> "type" : "STRING"
 schemas delete t/n/one -> \\n
 topics terminate t/n/one -> Topic successfully terminated at

@@ -1,0 +1,6 @@
+//! `cargo +nightly fuzz run fuzz` in `crates/broker/compaction`: nothing panics, whatever the bytes.
+#![no_main]
+
+mod compact_anything;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| compact_anything::compact_anything(input));

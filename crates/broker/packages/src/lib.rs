@@ -1,0 +1,275 @@
+//! Packages of functions and connectors: files by name and version.
+//!
+//! Lives here: a ledger for the content of each, and the node `/packages/<namespace>/<kind>/<name>/<version>` that names it, with all
+//! names escaped as in forms. Must never know: HTTP, what a file is good for. Read first: [`Packages`].
+//! Tests: `crates/listeners/admin/src/tests/placement.rs`, `tests/e2e/test_rest.py`.
+//!
+//! Invariant: a node exists only while its ledger is whole and closed.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use bookkeeper_proto::{EntryId, LedgerId};
+use broker_types::{BrokerError, BrokerErrorKind, metadata_error};
+use bytes::Bytes;
+use ledger::{Chain, Ledgers, OpenLedger, WriteError};
+use metadata::{Expected, MetadataStore};
+use pulsar_proto::NamespaceName;
+use pulsar_proto::topic_name::{decode_form, encode_form};
+use serde::{Deserialize, Serialize};
+
+/// What a package may be for.
+pub const PACKAGE_KINDS: [&str; 3] = ["function", "sink", "source"];
+
+const ENTRY_BYTES: usize = 256 << 10;
+
+/// Entries of one upload that are under way at a time.
+const MAX_PENDING: usize = 8;
+
+/// The description lies in the metadata store.
+const MAX_NODE_BYTES: usize = 64 << 10;
+
+/// `kind://tenant/namespace/name@version`
+#[derive(Clone, Debug)]
+pub struct PackageName {
+    pub kind: &'static str,
+    pub namespace: NamespaceName,
+    pub name: String,
+    pub version: String,
+}
+
+/// What its maker says about a package.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PackageMetadata {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub description: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub contact: Option<String>,
+    /// In Unix milliseconds, as the next.
+    pub create_time: i64,
+    pub modification_time: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub properties: Option<BTreeMap<String, String>>,
+}
+
+/// The value of a package's node, as JSON: format 1, of which `tests/e2e/golden/` has a folder. Later ones will have a field `format`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Package {
+    ledger: i64,
+    pub entries: i64,
+    pub bytes: u64,
+    pub metadata: PackageMetadata,
+}
+
+/// All packages of a cluster. One that is not there is `NotFound`; every change is durable on return.
+#[derive(Clone)]
+pub struct Packages {
+    store: Arc<dyn MetadataStore>,
+    ledgers: Arc<Ledgers>,
+}
+
+impl Packages {
+    pub fn new(store: Arc<dyn MetadataStore>, ledgers: Arc<Ledgers>) -> Packages {
+        Packages { store, ledgers }
+    }
+
+    /// Of those that have a version.
+    pub async fn names(&self, namespace: &NamespaceName, kind: &str) -> Result<Vec<String>, BrokerError> {
+        let mut names = Vec::new();
+        for name in self.children(&[namespace.as_str(), kind]).await? {
+            if !self.versions(namespace, kind, &name).await?.is_empty() {
+                names.push(name);
+            }
+        }
+        Ok(names)
+    }
+
+    pub async fn versions(
+        &self,
+        namespace: &NamespaceName,
+        kind: &str,
+        name: &str,
+    ) -> Result<Vec<String>, BrokerError> {
+        self.children(&[namespace.as_str(), kind, name]).await
+    }
+
+    pub async fn find(&self, name: &PackageName) -> Result<Package, BrokerError> {
+        Ok(self.read(name).await?.0)
+    }
+
+    /// One piece of the content, from 0 to below [`Package::entries`].
+    pub async fn entry(&self, package: &Package, index: i64) -> Result<Bytes, BrokerError> {
+        let read = self.ledgers.read(LedgerId(package.ledger), EntryId(index), EntryId(index), usize::MAX).await;
+        Ok(read.map_err(|error| failed(&error))?.first().map(|entry| entry.payload()).unwrap_or_default())
+    }
+
+    /// `AlreadyExists`: a version is never replaced. `confirm` is awaited when the package can be found; if it fails, the package is
+    /// taken back.
+    pub async fn upload(
+        &self,
+        name: &PackageName,
+        metadata: PackageMetadata,
+        content: Bytes,
+        confirm: impl Future<Output = Result<(), BrokerError>>,
+    ) -> Result<(), BrokerError> {
+        let custom = [
+            ("application", "pulsar".to_owned()),
+            ("component", "package".to_owned()),
+            ("pulsar/package", name.to_string()),
+        ];
+        let custom = custom.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
+        let open = self.ledgers.write(custom).await.map_err(|error| failed(&error))?;
+        let (ledger, path) = (open.ledger().0, name.path());
+        let entries = content.len().div_ceil(ENTRY_BYTES) as i64;
+        let package = Package { ledger, entries, bytes: content.len() as u64, metadata };
+        let node = match fill(open, content).await {
+            Ok(last) if last.0 + 1 == entries => package.encode(),
+            Ok(_) => {
+                Err(BrokerError::new(BrokerErrorKind::Persistence, format!("the ledger of {name} has ended early")))
+            }
+            Err(error) => Err(failed(&error)),
+        };
+        let error = match node {
+            Ok(node) => match self.store.put(&path, node, Expected::Absent).await {
+                Ok(_) => {
+                    let Err(refusal) = confirm.await else { return Ok(()) };
+                    // `delete_all` may have taken the node away without having seen its ledger.
+                    if self.delete_if_there(name).await? {
+                        return Err(refusal);
+                    }
+                    refusal
+                }
+                // The node may name the ledger.
+                Err(error) if error.is_outcome_unknown() => return Err(metadata_error(&path, error)),
+                Err(error) if error.is_bad_version() => {
+                    BrokerError::new(BrokerErrorKind::AlreadyExists, format!("Package '{name}' already exists"))
+                }
+                Err(error) => metadata_error(&path, error),
+            },
+            Err(error) => error,
+        };
+        self.drop_ledger(ledger).await;
+        Err(error)
+    }
+
+    /// The time of its creation stays.
+    pub async fn describe(&self, name: &PackageName, metadata: PackageMetadata) -> Result<(), BrokerError> {
+        loop {
+            let (package, version) = self.read(name).await?;
+            let metadata = PackageMetadata { create_time: package.metadata.create_time, ..metadata.clone() };
+            let node = Package { metadata, ..package }.encode()?;
+            match self.store.put(&name.path(), node, version).await {
+                Err(error) if error.is_bad_version() || error.is_not_found() => {}
+                done => return done.map(drop).map_err(|error| metadata_error(&name.path(), error)),
+            }
+        }
+    }
+
+    pub async fn delete(&self, name: &PackageName) -> Result<(), BrokerError> {
+        loop {
+            let (package, version) = self.read(name).await?;
+            match self.store.delete(&name.path(), version).await {
+                Ok(()) => {
+                    self.drop_ledger(package.ledger).await;
+                    return Ok(());
+                }
+                Err(error) if error.is_bad_version() || error.is_not_found() => {}
+                Err(error) => return Err(metadata_error(&name.path(), error)),
+            }
+        }
+    }
+
+    /// So that a later namespace of that name finds none.
+    pub async fn delete_all(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        if self.children(&[namespace.as_str()]).await?.is_empty() {
+            return Ok(());
+        }
+        for kind in PACKAGE_KINDS {
+            for name in self.names(namespace, kind).await? {
+                for version in self.versions(namespace, kind, &name).await? {
+                    self.delete_if_there(&PackageName {
+                        kind,
+                        namespace: namespace.clone(),
+                        name: name.clone(),
+                        version,
+                    })
+                    .await?;
+                }
+            }
+        }
+        let path = path(&[namespace.as_str()]);
+        self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+    }
+
+    /// Whether it was.
+    async fn delete_if_there(&self, name: &PackageName) -> Result<bool, BrokerError> {
+        match self.delete(name).await {
+            Err(error) if error.kind == BrokerErrorKind::NotFound => Ok(false),
+            deleted => deleted.map(|()| true),
+        }
+    }
+
+    async fn read(&self, name: &PackageName) -> Result<(Package, Expected), BrokerError> {
+        let path = name.path();
+        let Some(node) = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))? else {
+            return Err(BrokerError::new(BrokerErrorKind::NotFound, format!("Package '{name}' does not exist")));
+        };
+        let broken = |error| BrokerError::new(BrokerErrorKind::Metadata, format!("cannot parse `{path}`: {error}"));
+        Ok((serde_json::from_slice(&node.value).map_err(broken)?, Expected::Version(node.stat.version)))
+    }
+
+    async fn children(&self, below: &[&str]) -> Result<Vec<String>, BrokerError> {
+        let path = path(below);
+        let names = self.store.children(&path).await.map_err(|error| metadata_error(&path, error))?;
+        Ok(names.iter().filter_map(|name| decode_form(name).map(String::from)).collect())
+    }
+
+    async fn drop_ledger(&self, ledger: i64) {
+        if let Err(error) = self.ledgers.delete(LedgerId(ledger)).await {
+            tracing::warn!(ledger, %error, "cannot delete the ledger of a package; it stays as garbage");
+        }
+    }
+}
+
+impl Package {
+    fn encode(&self) -> Result<Bytes, BrokerError> {
+        let node = serde_json::to_vec(self).expect("plain structs with string keys always encode");
+        if node.len() > MAX_NODE_BYTES {
+            let message = format!("the metadata of a package may have {MAX_NODE_BYTES} bytes");
+            return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
+        }
+        Ok(node.into())
+    }
+}
+
+impl PackageName {
+    fn path(&self) -> String {
+        path(&[self.namespace.as_str(), self.kind, &self.name, &self.version])
+    }
+}
+
+impl fmt::Display for PackageName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}://{}/{}@{}", self.kind, self.namespace, self.name, self.version)
+    }
+}
+
+fn path(names: &[&str]) -> String {
+    names.iter().fold("/packages".to_owned(), |path, name| format!("{path}/{}", encode_form(name)))
+}
+
+/// Answers with the last entry. After an add that fails, closing tells why.
+async fn fill(mut ledger: OpenLedger<'_>, mut content: Bytes) -> Result<EntryId, WriteError> {
+    while !content.is_empty() && ledger.add(content.split_to(content.len().min(ENTRY_BYTES))).is_ok() {
+        while ledger.pending() >= MAX_PENDING {
+            ledger.progress().await;
+        }
+    }
+    ledger.close().await
+}
+
+fn failed(error: &(dyn std::error::Error + 'static)) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::Persistence, format!("the ledger of a package: {}", Chain(error)))
+}

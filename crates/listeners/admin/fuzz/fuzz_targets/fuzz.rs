@@ -1,0 +1,13 @@
+//! `cargo +nightly fuzz run fuzz` in `crates/listeners/admin`: no form panics. The first line is its content type.
+#![no_main]
+
+#[path = "../../src/form.rs"]
+mod form;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    let (kind, body) = input.split_at(input.iter().position(|byte| *byte == b'\n').unwrap_or(0));
+    for kind in [&*String::from_utf8_lossy(kind), "multipart/form-data; boundary=b"] {
+        let fields = form::fields(kind, body).unwrap_or_default();
+        assert!(fields.values().map(|content| content.len()).sum::<usize>() <= body.len());
+    }
+});

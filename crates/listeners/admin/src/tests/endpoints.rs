@@ -1,0 +1,206 @@
+//! Every endpoint of the original, asked once; `docs/endpoints.md` is what comes back.
+
+use std::collections::BTreeMap;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use broker::{BrokerConfig, ChangingSettings};
+use serde_json::Value;
+use tower::ServiceExt;
+
+use super::stage::on_stage;
+use crate::{Settings, old_paths, router};
+
+/// Those of Pulsar 4.0.1 without the first admin REST: method, path with a query, and a body that is right for it. `{parts}` is a topic
+/// with partitions, `{new}` a name that nothing has, `{spare}` one of something that is there and not in use.
+const ENDPOINTS: &str = include_str!("endpoints.txt");
+
+/// Groups that are the same as another one.
+const TWINS: [(&str, &str); 3] =
+    [("/admin/v2/persistent", "/admin/v2/non-persistent"), ("/v3/sources", "/v3/source"), ("/v3/sinks", "/v3/sink")];
+
+/// What is made before an endpoint is asked whose line has the first word in it.
+const PREPARED: &str = r#"
+/ PUT /admin/v2/tenants/{tenant} {"allowedClusters":["standalone"]}
+/ PUT /admin/v2/namespaces/{tenant}/{namespace} {"bundles":{"numBundles":1}}
+/destination/ PUT /admin/namespaces/{tenant}/{cluster}/{namespace}
+{spare} PUT /admin/v2/tenants/{spare} {"allowedClusters":["standalone"]}
+{spare} PUT /admin/v2/clusters/{spare} {}
+{domainName} POST /admin/v2/clusters/{cluster}/failureDomains/{domainName} {}
+Isolation POST /admin/v2/clusters/{cluster}/namespaceIsolationPolicies/{policyName} {"namespaces":["a/b"],"primary":["b"],"auto_failover_policy":{"policy_type":"min_available","parameters":{"min_limit":"1","usage_threshold":"80"}}}
+{resourcegroup} PUT /admin/v2/resourcegroups/{resourcegroup} {}
+{bookie} POST /admin/v2/bookies/racks-info/{bookie}?group=g {"rack":"/r"}
+{parts} PUT /admin/v2/{domain}/{tenant}/{namespace}/{parts}/partitions 2
+{topic} PUT /admin/v2/{domain}/{tenant}/{namespace}/{topic}
+{topic} PUT /admin/v2/persistent/{tenant}/{namespace}/{topic}/subscription/{subscription}
+{topic} POST /topics/{domain}/{tenant}/{namespace}/{topic} {"messages":[{"payload":"a"},{"payload":"b"}]}"#;
+
+const HEAD: &str = "# REST endpoints
+
+All 655 endpoints of Apache Pulsar 4.0, and what a broker with default settings answers to one well-formed request for each. A test
+generates this page. The paths of the first admin REST (`/admin/…` without a version) lead to the same endpoints.
+[Rights](rights.md) says who may call them, [REST](rest.md) how to publish messages.
+
+An endpoint whose feature is missing answers 501 and names it. Functions, packages and transactions answer as the original does while
+they are switched off. `{parts}` stands for a partitioned topic, `{new}` and `{spare}` for names that are free or unused.
+";
+
+/// Status, and the body if it is JSON.
+async fn ask(router: &Router, line: &str, names: &[(&str, String)]) -> (u16, Option<Value>) {
+    let line = names.iter().fold(line.to_owned(), |line, (place, name)| line.replace(&format!("{{{place}}}"), name));
+    let mut words = line.splitn(3, ' ');
+    let (method, path, body) = (words.next().unwrap(), words.next().unwrap(), words.next().unwrap_or_default());
+    let path: Vec<&str> = path.split('/').map(|part| if part.starts_with('{') { "1" } else { part }).collect();
+    let (kind, body) =
+        body.strip_prefix('@').and_then(|body| body.split_once(' ')).unwrap_or(("application/json", body));
+    let request = Request::builder().method(method).uri(path.join("/")).header("content-type", kind);
+    let request = old_paths::renew(request.body(Body::from(body.to_owned())).unwrap());
+    let answer = router.clone().oneshot(request).await.unwrap();
+    (answer.status().as_u16(), serde_json::from_slice(&to_bytes(answer.into_body(), 16 << 20).await.unwrap()).ok())
+}
+
+#[test]
+fn the_page_of_endpoints_is_current() {
+    let mut lines: Vec<String> = ENDPOINTS.lines().map(str::to_owned).collect();
+    for (one, twin) in TWINS {
+        lines.extend(ENDPOINTS.lines().filter(|line| line.contains(one)).map(|line| line.replace(one, twin)));
+    }
+    assert_eq!(lines.len(), 655);
+    let (mut table, mut counts, mut unknown) = (String::new(), BTreeMap::new(), Vec::new());
+    on_stage(BrokerConfig::default(), Settings { stop: Some(|| ()), ..Settings::default() }, async |stage| {
+        let config = stage.admin.broker.config().clone();
+        let changing =
+            ChangingSettings { keys: &["defaultNumPartitions"], configure: Box::new(move |_| Ok(config.clone())) };
+        stage.admin.broker.follow_settings(changing).await.unwrap();
+        let router = router(stage.admin.clone());
+        for (index, line) in lines.iter().enumerate() {
+            let own = ["tenant", "new", "spare", "resourcegroup"].map(|place| (place, format!("{place}{index}")));
+            let fixed = [
+                ("domain", if line.contains("/non-persistent/") { "non-persistent" } else { "persistent" }),
+                ("cluster", "standalone"),
+                ("namespace", "n"),
+                ("topic", "x"),
+                ("parts", "p"),
+                ("subscription", "s"),
+                ("bundle", "0x00000000_0xffffffff"),
+                ("bookie", "bookie:3181"),
+                ("brokerId", &stage.admin.broker.config().broker_id),
+                ("configName", "defaultNumPartitions"),
+                ("version", "0"),
+                ("group", "g"),
+            ];
+            let mut names = [&own[..], &fixed.map(|(place, name)| (place, name.to_owned()))].concat();
+            for (_, step) in
+                PREPARED.lines().filter_map(|step| step.split_once(' ')).filter(|step| line.contains(step.0))
+            {
+                let (status, answer) = ask(&router, step, &names).await;
+                assert!(status < 300, "{step} before {line}: {status} {answer:?}");
+                if let Some(id) = answer.unwrap_or_default()["messagePublishResults"][0]["messageId"].as_str() {
+                    names.push(("ledgerId", id.split(':').next().unwrap().to_owned()));
+                }
+            }
+            let (status, answer) = ask(&router, line, &names).await;
+            let reason = answer.as_ref().and_then(|answer| answer["reason"].as_str());
+            // The original has this code there, too.
+            let may_fail = line.contains("/non-persistent/") && line.ends_with("/compaction");
+            if status >= 300 && reason.is_none() || status == 500 && !may_fail {
+                unknown.push(format!("{line}: {status} {reason:?}"));
+            }
+            let kind = match status {
+                ..300 => "success",
+                501 => "the feature is missing (501)",
+                409 | 503 if line.contains("/v3/") || line.contains("/functions") || line.contains("/worker") => {
+                    "switched off"
+                }
+                _ => "refused: it needs a log or an object that is not there",
+            };
+            *counts.entry(kind).or_insert(0) += 1;
+            let words: Vec<&str> = line.split([' ', '?']).collect();
+            let reason = if kind == "switched off" { kind } else { reason.unwrap_or_default() };
+            let answer = format!("{status} {}", reason.replace(&own[0].1, "t"));
+            table += &format!("| {} | `{}` | {} |\n", words[0], words[1], answer.trim_end());
+        }
+    });
+    let sums: String = counts.iter().map(|(kind, count)| format!("| {kind} | {count} |\n")).collect();
+    let page =
+        format!("{HEAD}\n| answer | endpoints |\n|--|--|\n{sums}\n| method | path | answer |\n|--|--|--|\n{table}");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/endpoints.md");
+    if std::env::var_os("WRITE_DOCS").is_some() {
+        std::fs::write(path, &page).unwrap();
+    }
+    assert!(unknown.is_empty(), "without a route or a reason:\n{}", unknown.join("\n"));
+    let found = std::fs::read_to_string(path).unwrap();
+    let new: Vec<&str> = page.lines().filter(|line| !found.contains(line)).collect();
+    assert!(found == page, "docs/endpoints.md is not current: run this test with WRITE_DOCS=1\n{}", new.join("\n"));
+}
+
+#[test]
+fn what_the_rarer_ones_answer() {
+    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+        let table = r#"
+            PUT {n}/public/antiAffinity {"bundles":{"numBundles":1}} => 204
+            GET {n}/public/antiAffinity/retention => 200
+            PUT {n}/public/n {"bundles":{"numBundles":1}} => 204
+            PUT {t}/x => 204
+            PUT {t}/p/partitions 2 => 204
+            POST {n}/grantPermissionsOnTopics [{"topic":"public/n/x","role":"r","actions":["consume"]},{"topic":"public/n/none","role":"r","actions":[]}] => 404
+            GET {t}/x/permissions => 200 {}
+            POST {n}/grantPermissionsOnTopics [{"topic":"public/n/x","role":"r","actions":["consume"]},{"topic":"public/n/p","role":"q","actions":["produce"]}] => 204
+            GET {t}/x/permissions => 200 {"r":["consume"]}
+            POST {n}/revokePermissionsOnTopics [{"topic":"public/n/x","role":"r"}] => 204
+            GET {t}/x/permissions => 200 {}
+            GET {t}/p/permissions => 200 {"q":["produce"]}
+            POST {n}/public => 405
+            GET {t}/p/subscription/s/replicatedSubscriptionStatus => 404
+            PUT {t}/p/subscription/s => 204
+            GET {t}/p/subscription/s/replicatedSubscriptionStatus => 200 {"persistent://public/n/p-partition-0":false,"persistent://public/n/p-partition-1":false}
+            POST {t}/p/subscription/s/replicatedSubscriptionStatus false => 204
+            GET {n}/public/n/0x00000000_0x00000001/topicHashPositions => 412
+            PUT {t}/x/subscription/s => 204
+            POST /topics/persistent/public/n/x {"messages":[{"payload":"a"},{"payload":"b"}]} => 200
+            POST /topics/persistent/public/n/x {"messages":[{"payload":"a"},{}]} => 400 reason: message 1: missing field `payload`
+            POST /topics/persistent/public/n/x @text/plain {} => 415 reason: the body has to be JSON*
+            POST /topics/persistent/public/n/x {"valueSchema":"{\"type\":\"INT8\"}","messages":[{"payload":"1"}]} => 409
+            POST /topics/persistent/public/n/x {"schemaVersion":1,"messages":[]} => 404
+            POST /topics/persistent/public/n/none {"messages":[]} => 404
+            POST /topics/persistent/public/n/p/partitions/2 {"messages":[]} => 404
+            POST /admin/v2/brokers/shutdown?maxConcurrentUnloadPerSec=1 => 501
+        "#;
+        stage
+            .check(&table.replace("{n}", "/admin/v2/namespaces").replace("{t}", "/admin/v2/persistent/public/n"))
+            .await;
+        let read = async |path: &str| {
+            serde_json::from_str::<Value>(&stage.ask(&format!("GET /admin/v2/{path}")).await.1).unwrap()
+        };
+        let backlog = read("persistent/public/n/x/backlog").await;
+        for field in
+            ["/messageBacklog", "/totalMessages", "/cursorDetails/s/cursorBacklog", "/dataLedgerDetails/0/entries"]
+        {
+            assert_eq!(backlog.pointer(field).unwrap(), 2, "{field}");
+        }
+        let internal = read("persistent/public/n/x/internalStats?metadata=true").await;
+        let ledger = &internal["ledgers"][0];
+        assert!(ledger["metadata"].as_str().unwrap().contains("password=OMITTED, ensembles={0=[bookie:3181]}"));
+        assert!(internal["cursors"]["s"]["lastLedgerSwitchTimestamp"].is_string());
+        for (entry, left) in [(0, 2), (1, 1), (2, 0)] {
+            let from = serde_json::json!({ "ledgerId": ledger["ledgerId"], "entryId": entry });
+            let (_, found) =
+                stage.ask(&format!("POST /admin/v2/persistent/public/n/x/subscription/s/analyzeBacklog {from}")).await;
+            assert_eq!(serde_json::from_str::<Value>(&found).unwrap()["entries"], left);
+        }
+        let groups = read("broker-stats/metrics").await;
+        for (namespace, name) in
+            [("public/n", "brk_msg_backlog"), ("public/n/persistent", "brk_ml_NumberOfMessagesInBacklog")]
+        {
+            let own = groups.as_array().unwrap().iter().find(|group| group["dimensions"]["namespace"] == namespace);
+            assert_eq!(own.unwrap()["metrics"][name], 2);
+        }
+        for (query, count) in
+            [("", 3), ("?topics=public/n/p", 2), ("?topics=persistent%253A%252F%252Fpublic%252Fn%252Fx", 1)]
+        {
+            let found = read(&format!("namespaces/public/n/0x00000000_0xffffffff/topicHashPositions{query}")).await;
+            assert_eq!(found["topicHashPositions"].as_object().unwrap().len(), count, "{query}");
+        }
+    });
+}
