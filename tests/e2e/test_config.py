@@ -9,7 +9,7 @@ import pytest
 import cluster
 from hulse import BINARY, free_port
 
-ORIGINAL = pathlib.Path(__file__).parents[2] / "crates/hulse/src/config/original.tsv"
+ORIGINAL = pathlib.Path(__file__).parents[2] / "crates/config/src/original.tsv"
 
 
 def hulse(*arguments, **variables):

@@ -8,10 +8,10 @@ use bookie_server::cluster;
 use bookie_server::http::{self, AutoRecoveryPages};
 use bookie_server::identity::{IdentitySettings, ThisMachine};
 use clap::Parser;
+use hulse_config::{Bookie as Keys, Of, Values};
 use tracing::info;
 
 use crate::bookie::{Doors, Site, explain_absent, process_metrics, remote_config};
-use crate::config::{Bookie as Keys, Of, Values};
 use crate::process::{self, AnyError, Log, Operator};
 use crate::recovering::{self, Departures};
 

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use disk::{OpenDiskError, RealDisk};
+use hulse_config::memory::ByteSize;
 use thiserror::Error;
 
 use crate::control::{self, OrderError};
 use crate::data_folder;
 use crate::halves;
-use crate::memory::ByteSize;
 use crate::process::AnyError;
 
 mod copying;

@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
 use clap::Parser;
+use hulse_config::memory::Budget;
+use hulse_config::{BookieTls, Cluster, Host, Of, Offer, Serving, Values};
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
 use tracing::info;
 
 use self::settings::Site;
 use self::stores::Stores;
-use crate::config::{self, BookieTls, Cluster, Host, Of, Offer, Serving, Values};
 use crate::dialling;
 use crate::front::{self, Front, Place, Ports};
-use crate::memory::Budget;
 use crate::process::{self, AnyError, Log, MemoryLimit, Operator};
 
 #[derive(Debug, Parser)]
@@ -93,7 +93,7 @@ async fn serve(
         metadata: stores.all.clone(),
         ledgers: Arc::clone(&bookies.ledgers),
         digest: keys.digest_type.0,
-        config: Arc::new(ManagedLedgerConfig { explicit_lac_interval, ..config::managed_ledger_config(serving) }),
+        config: Arc::new(ManagedLedgerConfig { explicit_lac_interval, ..hulse_config::managed_ledger_config(serving) }),
         cache: Arc::new(cache.without_blocks()),
     };
     let place = Place {

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use hulse_config::{Of, Values};
 
-use crate::config::{self, Of, Values};
 use crate::process::AnyError;
 use crate::{bookie, broker, proxy, standalone};
 
@@ -64,7 +64,7 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
             }
             format!("`hulse {}` takes this configuration", given.process.name())
         }
-        Command::Explain { key } => config::explain(&key)?,
+        Command::Explain { key } => hulse_config::explain(&key)?,
     };
     cli_tools::say(&text);
     Ok(())

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use client::{ClientOptions, Credentials};
+use hulse_config::{Between, BookieTls, limit};
 use thiserror::Error;
 use tls::{ClientSettings, ClientTls, Identity, Speaking, TlsError};
-
-use crate::config::{Between, BookieTls, limit};
 
 /// Keys that are wrong together, or files.
 #[derive(Debug, Error)]
@@ -118,7 +117,7 @@ fn file((_, path): Given<'_>) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Of, Values};
+    use hulse_config::{Of, Values};
 
     /// What is said about keys that are wrong, or whether TLS is used.
     fn check(sets: &str, expected: Result<bool, &str>, dial: impl Fn(&Values) -> Result<bool, DiallingError>) {

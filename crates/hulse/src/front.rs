@@ -10,6 +10,8 @@ use admin::{Admin, Sample, Settings};
 use authentication::BadSettings;
 use broker::{Broker, BrokerConfig, Changes, ChangingSettings, Listener, TransactionsConfig};
 use client::{Client, ClientOptions, UrlError};
+use hulse_config::memory::Budget;
+use hulse_config::{CHANGING, Doorkeepers, Offer, OwnCredentialsError, Serving};
 use managed_ledger::Context;
 use pulsar_listener::{ConnectionLimits, NativeConfig, NativeDoor, Port};
 use thiserror::Error;
@@ -19,9 +21,7 @@ use tokio::task::JoinHandle;
 use tracing::warn;
 use websocket::WebSockets;
 
-use crate::config::{self, CHANGING, Doorkeepers, Offer, OwnCredentialsError, Serving};
 use crate::dialling::{self, DiallingError};
-use crate::memory::Budget;
 use crate::process::{self, AnyError};
 use crate::samples;
 use crate::tls_ports::{self, TlsPortError};
@@ -174,7 +174,7 @@ impl Ports {
 /// What [`Ports::take`] and [`Front::open`] would refuse, whichever ports are free.
 pub(crate) fn check(keys: &Serving, offer: &Offer) -> Result<(), AnyError> {
     Checked::new(keys, offer)?;
-    config::first_listener(keys)?;
+    hulse_config::first_listener(keys)?;
     Ok(())
 }
 
@@ -242,7 +242,7 @@ impl Front {
         let secured_web = url("https", ports.web_tls.as_ref().map(|(listener, _)| listener))?;
         let own_web = clear_web.as_ref().or(secured_web.as_ref()).and_then(|url| url.split_once("://"));
         let Listener { broker_service_url, broker_service_url_tls, broker_http_url, broker_https_url } =
-            config::first_listener(keys)?.cloned().unwrap_or_default();
+            hulse_config::first_listener(keys)?.cloned().unwrap_or_default();
         let (cluster, broker_id) = (place.cluster, own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
         let service_url_tls = broker_service_url_tls.or(secured);
         // Without a port in clear text there is one address for everything.
@@ -255,14 +255,14 @@ impl Front {
             cluster: cluster.clone(),
             founds_cluster: is_alone,
             transactions: transactions.then(|| TransactionsConfig {
-                max_active: config::limit(keys.max_active_transactions).map(|limit| limit as usize),
+                max_active: hulse_config::limit(keys.max_active_transactions).map(|limit| limit as usize),
             }),
             broker_id: broker_id.clone(),
             service_url: service_url.clone(),
             service_url_tls: service_url_tls.clone(),
             web_service_url: web_service_url.clone(),
             web_service_url_tls: web_service_url_tls.clone(),
-            ..config::broker_config(keys, &budget)
+            ..hulse_config::broker_config(keys, &budget)
         };
         let broker = Broker::start(configure(keys), storage).await?;
         founded();
@@ -285,8 +285,8 @@ impl Front {
             server_version: format!("Pulsar Server{ORIGINAL_VERSION}"),
             standalone: is_alone,
             limits: ConnectionLimits {
-                total: config::limit(keys.broker_max_connections).map(|count| count as usize),
-                per_ip: config::limit(keys.broker_max_connections_per_ip).map(|count| count as usize),
+                total: hulse_config::limit(keys.broker_max_connections).map(|count| count as usize),
+                per_ip: hulse_config::limit(keys.broker_max_connections_per_ip).map(|count| count as usize),
                 half_open: ports.max_half_open.map(|all| all.div_ceil(door_count)),
             },
         };
@@ -312,7 +312,7 @@ impl Front {
             bookies: place.bookies,
             runtime: place.runtime,
             stop: Some(process::ask_to_stop),
-            is_secret: Some(config::is_secret),
+            is_secret: Some(hulse_config::is_secret),
         };
         let admin = Admin::new(broker.clone(), settings, move || {
             let connections = samples::sums(native_stats.iter().map(|stats| samples::connections(&stats(), &host)));

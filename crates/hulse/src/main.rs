@@ -26,7 +26,6 @@ mod bookie;
 mod bookie_access;
 mod broker;
 mod completion;
-mod config;
 mod configuring;
 mod control;
 mod data_folder;
@@ -37,7 +36,6 @@ mod front;
 mod garbage;
 mod halves;
 mod logging;
-mod memory;
 mod process;
 mod process_list;
 mod proxy;
@@ -146,10 +144,10 @@ fn main() -> ExitCode {
             ended(configuring::run(command))
         }
         Command::Keys => {
-            for (at, of) in config::Of::value_variants().iter().enumerate() {
+            for (at, of) in hulse_config::Of::value_variants().iter().enumerate() {
                 let (process, rows) = (of.name(), of.rows());
                 let gap = if at == 0 { "" } else { "\n" };
-                if !cli_tools::say(&format!("{gap}# hulse {process}\n{}", config::text(&rows).trim_end())) {
+                if !cli_tools::say(&format!("{gap}# hulse {process}\n{}", hulse_config::text(&rows).trim_end())) {
                     break;
                 }
             }

@@ -6,13 +6,13 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use hulse_config::memory::{self, ByteSize};
 use rustix::process::{Resource, Rlimit, Signal, getpid, getrlimit, kill_process, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tracing::info;
 
 use crate::logging::{self, LogFormat};
-use crate::memory::{self, ByteSize};
 use crate::samples;
 
 /// Why a process could not start, or ended by itself.

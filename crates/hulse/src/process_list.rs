@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use crate::config::is_secret;
+use hulse_config::is_secret;
 
 /// The arguments, of which the system shows none that is secret from now on. To be called once, before there is a second thread;
 /// [`std::env::args`] has the stars afterwards.

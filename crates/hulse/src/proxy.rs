@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use clap::Parser;
 use client::Credentials;
+use hulse_config::{AtLeastOne, Of, Offer, Proxy as Keys, Values};
 use metadata::{Address, ConnectOptions};
 use proxy::{Allowed, Authentication, Door, Listener, Place, Settings};
 use thiserror::Error;
 use tls::ServerTls;
 use tracing::{debug, info};
 
-use crate::config::{self, AtLeastOne, Of, Offer, Proxy as Keys, Values};
 use crate::process::{self, AnyError, Log, Operator};
 use crate::{dialling, front, samples, tls_ports};
 
@@ -110,9 +110,9 @@ impl Plan {
         let (keys, offer) = (Keys::parse(values)?, Offer::parse(values)?);
         let store = store(&keys)?;
         let own = Credentials::from_plugin(&offer.guard.keys.own_plugin, &offer.guard.keys.own_parameters)
-            .map_err(config::OwnCredentialsError::from)?;
+            .map_err(hulse_config::OwnCredentialsError::from)?;
         let switch = ("tlsEnabledWithBroker", keys.tls_with_brokers.0);
-        let count = |number| config::limit(number).map(|count| count as usize);
+        let count = |number| hulse_config::limit(number).map(|count| count as usize);
         let max_files = process::max_open_files();
         let settings = Settings {
             brokers: brokers(&keys, Door::Binary, store.is_some())?,

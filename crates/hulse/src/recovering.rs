@@ -13,6 +13,7 @@ use auto_recovery::{
 };
 use bookie_server::http::{Family, Leaving, Summary};
 use bookkeeper_proto::{BookieId, LedgersRoot};
+use hulse_config::{Bookie as Keys, PolicyClass};
 use ledger::directory::RemoteBookies;
 use ledger::placement::{Minimum, Policy};
 use ledger::remote::RemoteConfig;
@@ -21,8 +22,6 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::runtime::Handle;
 use tracing::{debug, info, warn};
-
-use crate::config::{Bookie as Keys, PolicyClass};
 
 /// Between looks at the metadata of all ledgers, while a bookie is decommissioned.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);

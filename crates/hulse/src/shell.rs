@@ -5,8 +5,7 @@ use std::process::ExitCode;
 
 use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
 use bookie_shell::{Console, Failure, Invocation, Settings};
-
-use crate::config::{Of, Values};
+use hulse_config::{Of, Values};
 
 /// Everything is read by the room itself, in the original's way: with one dash or two, before or behind the command.
 #[derive(Debug, clap::Args)]

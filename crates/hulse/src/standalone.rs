@@ -10,6 +10,8 @@ use bookie::{Bookie, BookieConfig};
 use bookkeeper_proto::DigestType;
 use clap::Parser;
 use disk::RealDisk;
+use hulse_config::memory::Budget;
+use hulse_config::{Host, Of, Offer, Serving, Standalone, Values};
 use ledger::{BookieAccess, Ledgers};
 use managed_ledger::{CacheBudget, Context};
 use metadata::EmbeddedStore;
@@ -20,11 +22,9 @@ use tracing::{info, warn};
 use self::switches::Switches;
 use crate::backup::Running;
 use crate::bookie_access::InProcess;
-use crate::config::{self, Host, Of, Offer, Serving, Standalone, Values};
 use crate::control::Control;
 use crate::front::{self, Front, Place, Ports};
 use crate::halves::{self, Accepted};
-use crate::memory::Budget;
 use crate::process::{self, AnyError, Log, MemoryLimit, stop_signal};
 use crate::{data_folder, garbage, samples};
 
@@ -190,7 +190,7 @@ impl Storage {
             read_ahead_bytes: 0,
             lends_log: keys.commit_on_io_threads,
             queue_bytes: budget.publish_buffer + (max_message_bytes as usize),
-            compaction: config::compaction_config(keys, budget),
+            compaction: hulse_config::compaction_config(keys, budget),
             ..BookieConfig::default()
         };
         let accepted = Accepted { log: args.accept_log_loss, metadata: args.accept_metadata_loss };
@@ -212,7 +212,7 @@ impl Storage {
             metadata: self.metadata.clone(),
             ledgers: Arc::clone(&self.ledgers),
             digest: DigestType::Crc32c,
-            config: Arc::new(config::managed_ledger_config(keys)),
+            config: Arc::new(hulse_config::managed_ledger_config(keys)),
             cache: Arc::new(CacheBudget::new(budget.entry_cache as u64).with_read_budget(budget.read_cache as u64)),
         }
     }

@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hulse_config::Tls as Keys;
 use thiserror::Error;
 use tls::{Clients, Identity, ServerSettings, ServerTls, Speaking, TlsError};
-
-use crate::config::Tls as Keys;
 
 /// Why the ports for TLS cannot be opened.
 #[derive(Debug, Error)]

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use bookie::BookieReader;
 use disk::{Disk, FileCopy, OpenMode, RealDisk, SyncPoint};
+use hulse_config::memory::ByteSize;
 use metadata::EmbeddedStore;
 
 use super::target::Target;
 use super::{BackupError, Progress, Report, now};
 use crate::halves::{STORE_FOLDER, store_file};
-use crate::memory::ByteSize;
 
 /// Makes a copied file durable.
 const SYNC_CONTENT: SyncPoint = SyncPoint("backup-content");

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bookkeeper_proto::{LedgerId, MasterKey};
 use clap::Parser;
+use hulse_config::memory::Budget;
+use hulse_config::{Of, Serving, Standalone, Values};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::config::{Of, Serving, Standalone, Values};
-use crate::memory::Budget;
 use crate::standalone::{self, Storage};
 
 /// Everything durable of a server on that folder, opened as `hulse standalone` does.

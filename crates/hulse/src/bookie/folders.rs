@@ -11,10 +11,10 @@ use bookie_server::HOME_FOLDER;
 use bookie_server::cookies::Folder;
 use bookkeeper_proto::{BookieId, Cookie};
 use disk::{Disk, RealDisk};
+use hulse_config::Bookie as Keys;
 use thiserror::Error;
 use tracing::{error, warn};
 
-use crate::config::Bookie as Keys;
 use crate::data_folder::{self, DataFolderError};
 
 /// The folders of the configuration, all of them held by this process.

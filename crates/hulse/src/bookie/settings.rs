@@ -9,12 +9,11 @@ use bookie_server::cluster::Layout;
 use bookie_server::identity::IdentitySettings;
 use bookie_server::wire::{TlsConfig, WireConfig};
 use bookkeeper_proto::{LedgerManager, LedgersRoot};
+use hulse_config::Bookie as Keys;
+use hulse_config::memory::ByteSize;
 use ledger::remote::{RemoteConfig, RemoteTlsFiles, TlsError};
 use metadata::{Address, AddressError, ConnectOptions, ServiceUri};
 use thiserror::Error;
-
-use crate::config::{self, Bookie as Keys};
-use crate::memory::ByteSize;
 
 /// Typed settings that belong together.
 #[derive(Debug)]
@@ -53,7 +52,7 @@ pub(crate) enum SettingsError {
 
 /// What is rewritten when. `at_once`: the sorted tier lies on other disks than the log.
 pub(super) fn compaction(keys: &Keys, budget: &Budget, at_once: bool) -> CompactionConfig {
-    let rate = |number: u32| config::limit(number).map(u64::from);
+    let rate = |number: u32| hulse_config::limit(number).map(u64::from);
     let rate = match keys.is_throttle_by_bytes {
         true => rate(keys.compaction_rate_by_bytes).map(CompactionRate::BytesPerSecond),
         false => rate(keys.compaction_rate_by_entries).map(CompactionRate::EntriesPerSecond),
@@ -79,7 +78,7 @@ pub(super) fn compaction(keys: &Keys, budget: &Budget, at_once: bool) -> Compact
 
 /// Which threads, limits and certificates the port has.
 pub(super) fn wire(keys: &Keys, address: SocketAddr, budget: &Budget) -> Result<WireConfig, SettingsError> {
-    let limit = |number: u32| config::limit(number).map(|number| number as usize);
+    let limit = |number: u32| hulse_config::limit(number).map(|number| number as usize);
     let defaults = WireConfig::default();
     Ok(WireConfig {
         address,
@@ -140,7 +139,7 @@ pub(super) fn tls(keys: &Keys) -> Result<Option<TlsConfig>, SettingsError> {
         is_required: keys.only_secure_clients.0.unwrap_or(keys.tls_client_authentication),
         versions: keys.tls_protocols.clone(),
         ciphers: keys.tls_ciphers.clone(),
-        refresh: config::limit(keys.tls_refresh_seconds).map(|seconds| Duration::from_secs(u64::from(seconds))),
+        refresh: hulse_config::limit(keys.tls_refresh_seconds).map(|seconds| Duration::from_secs(u64::from(seconds))),
     }))
 }
 
@@ -237,7 +236,7 @@ fn layout(metadata: &ServiceUri) -> Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Of, Values};
+    use hulse_config::{Of, Values};
 
     fn site(sets: &[&str]) -> Result<Site, String> {
         let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();

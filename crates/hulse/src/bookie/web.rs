@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bookie_server::http::{self, Family, Kind, Metric, Router};
+use hulse_config::Bookie as Keys;
 use thiserror::Error;
 use tls::{Clients, Identity, ServerSettings, ServerTls, Speaking, TlsError};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::warn;
 
-use crate::config::Bookie as Keys;
 use crate::samples;
 
 /// Ports that are taken and not served yet.

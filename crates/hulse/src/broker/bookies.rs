@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use bookie_server::cluster::{self, JoinError, Layout};
 use bookkeeper_proto::LedgersRoot;
+use hulse_config::memory::Budget;
+use hulse_config::{AtLeastOne, Cluster as Keys, Serving};
 use ledger::directory::{DirectoryConfig, DirectoryStores, QuarantineConfig, RegisteredBookies};
 use ledger::placement::{Minimum, Policy};
 use ledger::remote::{Protocol, RemoteConfig};
@@ -20,8 +22,6 @@ use tracing::warn;
 
 use super::settings::Site;
 use super::stores::Stores;
-use crate::config::{AtLeastOne, Cluster as Keys, Serving};
-use crate::memory::Budget;
 
 /// What an add carries besides the message.
 const HEADERS_BYTES: usize = 10 << 10;

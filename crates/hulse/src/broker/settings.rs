@@ -1,11 +1,10 @@
 //! Typed settings of what the keys say of the cluster.
 
 use bookkeeper_proto::LedgersRoot;
+use hulse_config::Cluster as Keys;
 use ledger::Quorums;
 use metadata::{Address, AddressError, ServiceUri};
 use thiserror::Error;
-
-use crate::config::Cluster as Keys;
 
 /// Where the cluster is, and how its ledgers lie on bookies.
 #[derive(Debug)]
@@ -91,7 +90,7 @@ fn address(key: (&'static str, &str), older: (&'static str, &str)) -> Result<Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Of, Values};
+    use hulse_config::{Of, Values};
 
     fn site(sets: &str) -> Result<Site, String> {
         let sets: Vec<String> = sets.split_whitespace().map(str::to_owned).collect();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use broker::BrokerError;
 use bytes::Bytes;
+use hulse_config::Cluster as Keys;
 use metadata::{
     Address, ConnectError, ConnectOptions, CreateMode, Created, Expected, MetadataError, MetadataStore, Node,
     SessionWatch, Stat, Watch,
@@ -14,7 +15,6 @@ use metadata::{
 use thiserror::Error;
 
 use super::settings::Site;
-use crate::config::Cluster as Keys;
 
 pub(super) struct Stores {
     /// What the broker works on.

@@ -11,7 +11,7 @@ use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, Threshold, ke
 
 /// Bytes of one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MessageBytes(pub(crate) u32);
+pub struct MessageBytes(pub u32);
 
 impl Parse for MessageBytes {
     const EXPECTED: &'static str = "bytes from 1 to 1073741824";
@@ -22,7 +22,7 @@ impl Parse for MessageBytes {
 
 /// Names of subscription types, separated by commas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SubscriptionTypes(pub(crate) Vec<String>);
+pub struct SubscriptionTypes(pub Vec<String>);
 
 impl Parse for SubscriptionTypes {
     const EXPECTED: &'static str = "some of Exclusive,Shared,Failover,Key_Shared, separated by commas";
@@ -36,7 +36,7 @@ impl Parse for SubscriptionTypes {
 
 /// What an automatically created topic becomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TopicKind {
+pub enum TopicKind {
     Partitioned,
     NonPartitioned,
 }
@@ -54,7 +54,7 @@ impl Parse for TopicKind {
 
 /// Which topics count as inactive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum InactiveTopicMode {
+pub enum InactiveTopicMode {
     NoSubscriptions,
     SubscriptionsCaughtUp,
 }
@@ -72,7 +72,7 @@ impl Parse for InactiveTopicMode {
 
 /// What happens while a backlog is over its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct QuotaPolicy(pub(crate) BacklogPolicy);
+pub struct QuotaPolicy(pub BacklogPolicy);
 
 impl Parse for QuotaPolicy {
     const EXPECTED: &'static str = "producer_request_hold, producer_exception or consumer_backlog_eviction";
@@ -88,14 +88,14 @@ impl Parse for QuotaPolicy {
 
 /// Ports beside the usual ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Bindings(pub(crate) Vec<Binding>);
+pub struct Bindings(pub Vec<Binding>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Binding {
-    pub(crate) listener: String,
-    pub(crate) address: SocketAddr,
-    pub(crate) is_web: bool,
-    pub(crate) is_secured: bool,
+pub struct Binding {
+    pub listener: String,
+    pub address: SocketAddr,
+    pub is_web: bool,
+    pub is_secured: bool,
 }
 
 impl Parse for Bindings {
@@ -120,10 +120,10 @@ impl Parse for Bindings {
 
 /// Addresses of a broker by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Listeners {
-    pub(crate) by_name: BTreeMap<String, Listener>,
+pub struct Listeners {
+    pub by_name: BTreeMap<String, Listener>,
     /// The name that was given first.
-    pub(crate) first: Option<String>,
+    pub first: Option<String>,
 }
 
 impl Parse for Listeners {
@@ -156,7 +156,7 @@ impl Parse for Listeners {
 
 /// Gibibytes; up to 0: not set.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Gibibytes(pub(crate) f64);
+pub struct Gibibytes(pub f64);
 
 impl Parse for Gibibytes {
     const EXPECTED: &'static str = "a number, 0 or less for none";
@@ -167,7 +167,7 @@ impl Parse for Gibibytes {
 
 /// What a new version of a schema must be able to read, or be read by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SchemaStrategy(pub(crate) SchemaCompatibility);
+pub struct SchemaStrategy(pub SchemaCompatibility);
 
 impl Parse for SchemaStrategy {
     const EXPECTED: &'static str = "ALWAYS_INCOMPATIBLE, ALWAYS_COMPATIBLE, BACKWARD, FORWARD, FULL, BACKWARD_TRANSITIVE, \
@@ -328,7 +328,7 @@ keys! {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Values;
+    use crate::Values;
 
     #[test]
     fn every_default_is_allowed() {

@@ -7,7 +7,7 @@ use super::{ConfigError, Values};
 
 /// A port that may not be there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct OptionalPort(pub(crate) Option<u16>);
+pub struct OptionalPort(pub Option<u16>);
 
 impl Parse for OptionalPort {
     const EXPECTED: &'static str = "a port from 0 to 65535, or nothing";
@@ -35,7 +35,7 @@ keys! {
 
 impl Tls {
     /// With the versions and ciphers of the port for HTTPS.
-    pub(crate) fn of_web(&self) -> Tls {
+    pub fn of_web(&self) -> Tls {
         let or = |own: &String, common: &String| if own.is_empty() { common.clone() } else { own.clone() };
         Tls {
             tls_protocols: or(&self.web_protocols, &self.tls_protocols),
@@ -47,7 +47,7 @@ impl Tls {
 
 /// What a key says that may be left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Switch(pub(crate) Option<bool>);
+pub struct Switch(pub Option<bool>);
 
 impl Parse for Switch {
     const EXPECTED: &'static str = "true or false, or nothing";
@@ -86,19 +86,19 @@ keys! {
 }
 
 /// Which ports a broker has for its clients.
-pub(crate) struct Offer {
-    pub(crate) tls: Tls,
-    pub(crate) strangers: Strangers,
-    pub(crate) guard: Guard,
-    pub(crate) between: Between,
+pub struct Offer {
+    pub tls: Tls,
+    pub strangers: Strangers,
+    pub guard: Guard,
+    pub between: Between,
     /// `brokerServicePort=` is how operators of the original leave only the port for TLS open.
-    pub(crate) has_clear_port: bool,
+    pub has_clear_port: bool,
     /// The same with `webServicePort=`.
-    pub(crate) has_clear_web_port: bool,
+    pub has_clear_web_port: bool,
 }
 
 impl Offer {
-    pub(crate) fn parse(values: &Values) -> Result<Offer, ConfigError> {
+    pub fn parse(values: &Values) -> Result<Offer, ConfigError> {
         let (tls, strangers) = (Tls::parse(values)?, Strangers::parse(values)?);
         let is_open = |key, tls: OptionalPort| values.text(key) != Some("") || tls.0.is_none();
         Ok(Offer {

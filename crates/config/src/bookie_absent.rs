@@ -4,7 +4,7 @@ use super::original;
 
 /// What a key that nothing acts on means for an operator who sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Absent {
+pub enum Absent {
     /// Nothing is missing: what the key tunes does not exist here. With the reason.
     Needless(&'static str),
     /// Something is not done that the operator counts on; the bookie starts nevertheless. With what to do.
@@ -13,7 +13,7 @@ pub(crate) enum Absent {
     Unknown(Option<&'static str>),
 }
 
-pub(super) const OF_OTHERS: &str = "it is about brokers or clients";
+pub(crate) const OF_OTHERS: &str = "it is about brokers or clients";
 const JAVA: &str = "it tunes the Java virtual machine, its buffers or Netty";
 const JOURNAL: &str = "the log commits whatever waits, without delays, files or buffers to tune; every add is durable before it is acknowledged";
 const ENTRY_LOG: &str = "entries are stored once, in segments of the log; there are no entry log files, index files or caches of them to tune";
@@ -164,7 +164,7 @@ const FAMILIES: &[(&str, &str)] = &[
 ];
 
 /// What setting `key` to `value` means. Keys that protect are not asked for here: no bookie starts with one.
-pub(super) fn of(key: &str, value: &str) -> Absent {
+pub(crate) fn of(key: &str, value: &str) -> Absent {
     if let Some((_, neutral, absent)) = TABLE.iter().find(|(name, ..)| *name == key) {
         let says_nothing = value.is_empty() || (!neutral.is_empty() && value == *neutral);
         return match absent {
@@ -182,7 +182,7 @@ pub(super) fn of(key: &str, value: &str) -> Absent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Bookie;
+    use crate::Bookie;
 
     #[test]
     fn what_keys_mean_that_nothing_acts_on() {

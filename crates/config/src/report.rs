@@ -9,7 +9,7 @@ use super::{
 
 impl Values {
     /// Lines of a properties file: the keys that take effect, under a comment that names their source. Secrets are hidden.
-    pub(crate) fn in_force(&self, with_defaults: bool) -> Vec<String> {
+    pub fn in_force(&self, with_defaults: bool) -> Vec<String> {
         let mut found = Vec::new();
         for [key, default, ..] in self.of.rows() {
             let source = match self.by_key.get(key) {
@@ -30,12 +30,12 @@ impl Values {
     }
 
     /// An empty port in clear text is no port, if there is one for TLS.
-    pub(super) fn closes_port(&self, key: &str) -> bool {
+    pub(crate) fn closes_port(&self, key: &str) -> bool {
         self.text(key) == Some("") && self.text(&format!("{key}Tls")).is_some_and(|port| !port.is_empty())
     }
 
     /// A line for each value that was probably not meant as it is read. It stays so, because the original reads it so, too.
-    pub(crate) fn doubts(&self) -> Vec<String> {
+    pub fn doubts(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| self.of.acts_on(key)) {
             if text.split_whitespace().any(|word| word.starts_with('#')) {
@@ -50,7 +50,7 @@ impl Values {
     }
 
     /// A line for each key that the process would warn of. Values are not told: that of a mistyped key may be a secret.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         if self.of == Of::Bookie {
             let line = |(key, _, absent)| match absent {
                 Absent::Needless(_) => None,
@@ -66,7 +66,7 @@ impl Values {
 }
 
 /// What a key means to each process. The error: there is no such key.
-pub(crate) fn explain(key: &str) -> Result<String, String> {
+pub fn explain(key: &str) -> Result<String, String> {
     let mut meanings: Vec<(Vec<&str>, String)> = Vec::new();
     for of in Of::value_variants() {
         let Some([_, default, unit, meaning]) = of.rows().into_iter().find(|row| row[0] == key) else { continue };

@@ -5,7 +5,7 @@ use super::tls_keys::Switch;
 
 /// Folders, separated by commas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Folders(pub(crate) Vec<String>);
+pub struct Folders(pub Vec<String>);
 
 impl Parse for Folders {
     const EXPECTED: &'static str = "folders, separated by commas";
@@ -22,7 +22,7 @@ impl Parse for Folders {
 
 /// A part of a whole.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Share(pub(crate) f64);
+pub struct Share(pub f64);
 
 impl Parse for Share {
     const EXPECTED: &'static str = "a share from 0 to 1";
@@ -33,7 +33,7 @@ impl Parse for Share {
 
 /// A share that may be left out.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct OptionalShare(pub(crate) Option<f64>);
+pub struct OptionalShare(pub Option<f64>);
 
 impl Parse for OptionalShare {
     const EXPECTED: &'static str = "a share from 0 to 1, or nothing";
@@ -44,7 +44,7 @@ impl Parse for OptionalShare {
 
 /// An amount of disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Bytes(pub(crate) u64);
+pub struct Bytes(pub u64);
 
 impl Parse for Bytes {
     const EXPECTED: &'static str = "a whole number of bytes";
@@ -55,7 +55,7 @@ impl Parse for Bytes {
 
 /// In the key's unit; 0 or less turns something off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Interval(pub(crate) Option<u64>);
+pub struct Interval(pub Option<u64>);
 
 impl Parse for Interval {
     const EXPECTED: &'static str = "a whole number; 0 or less: never";
@@ -66,7 +66,7 @@ impl Parse for Interval {
 
 /// How replicas are spread, by the name of the original's class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PolicyClass {
+pub enum PolicyClass {
     Random,
     RackAware,
     RegionAware,
@@ -191,7 +191,7 @@ keys! {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Values;
+    use crate::Values;
 
     #[test]
     fn every_default_is_allowed() {

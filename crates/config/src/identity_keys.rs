@@ -45,24 +45,24 @@ keys! {
 }
 
 /// Who may come in.
-pub(crate) struct Guard {
-    pub(crate) keys: Identity,
+pub struct Guard {
+    pub keys: Identity,
     /// Rights are asked for, so that it matters for whom a proxy asks.
     is_authorization_on: bool,
 }
 
 /// What both doors ask of those who come. `None`: nothing.
-pub(crate) type Doorkeepers = Option<(pulsar_listener::Authentication, admin::Authentication)>;
+pub type Doorkeepers = Option<(pulsar_listener::Authentication, admin::Authentication)>;
 
 /// Why a broker could not show others who it is.
 #[derive(Debug, Error)]
-pub(crate) enum OwnCredentialsError {
+pub enum OwnCredentialsError {
     #[error("brokerClientAuthenticationPlugin and brokerClientAuthenticationParameters")]
     Plugin(#[from] PluginError),
 }
 
 impl Guard {
-    pub(crate) fn parse(values: &Values) -> Result<Guard, ConfigError> {
+    pub fn parse(values: &Values) -> Result<Guard, ConfigError> {
         let keys = Identity::parse(values)?;
         let is_authorization_on =
             values.text("authorizationEnabled").is_some_and(|text| text.eq_ignore_ascii_case("true"));
@@ -70,7 +70,7 @@ impl Guard {
     }
 
     /// What this broker shows to others. Where nobody is asked, what was left in a file is no obstacle.
-    pub(crate) fn own_credentials(&self) -> Result<Credentials, OwnCredentialsError> {
+    pub fn own_credentials(&self) -> Result<Credentials, OwnCredentialsError> {
         if !self.keys.is_enabled {
             return Ok(Credentials::default());
         }
@@ -78,7 +78,7 @@ impl Guard {
     }
 
     /// Reads keys and lists of users. To be called when logging has started.
-    pub(crate) fn doorkeepers(&self) -> Result<Doorkeepers, BadSettings> {
+    pub fn doorkeepers(&self) -> Result<Doorkeepers, BadSettings> {
         if !self.keys.is_enabled {
             return Ok(None);
         }
@@ -136,7 +136,7 @@ impl Identity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Of;
+    use crate::Of;
 
     fn guard(sets: &[&str]) -> Result<Guard, String> {
         let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();

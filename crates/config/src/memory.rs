@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// An amount of memory or disk, in bytes. Parses `512MB`, `1G`, `65536`; units are powers of 1024.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ByteSize(pub(crate) u64);
+pub struct ByteSize(pub u64);
 
 impl FromStr for ByteSize {
     type Err = String;
@@ -37,30 +37,30 @@ impl fmt::Display for ByteSize {
 
 /// The parts of `--memory-limit`. What is left over belongs to code, stacks, topic state and the allocator.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Budget {
+pub struct Budget {
     /// Entries kept for consumers that are caught up or nearly so, counted by the commit blocks they pin.
-    pub(crate) entry_cache: usize,
+    pub entry_cache: usize,
     /// Entries that were read from the disk, for those who read the same backlog.
-    pub(crate) read_cache: usize,
+    pub read_cache: usize,
     /// Reads from the disk that are under way, over all topics.
-    pub(crate) reads: usize,
+    pub reads: usize,
     /// Publishes received and not yet durable, over all connections.
-    pub(crate) publish_buffer: usize,
+    pub publish_buffer: usize,
     /// Messages handed to connections and not yet taken by the socket, over all connections.
-    pub(crate) outbound_buffer: usize,
+    pub outbound_buffer: usize,
     /// Index tables of the bookie's sealed segments.
-    pub(crate) index_cache: usize,
+    pub index_cache: usize,
     /// What the bookie's compaction holds while it merges segments.
-    pub(crate) compaction: usize,
+    pub compaction: usize,
     /// The keys of topics that are being compacted.
-    pub(crate) topic_compaction: usize,
+    pub topic_compaction: usize,
 }
 
 /// The smallest limit with which every part can still hold the largest message.
 const SMALLEST_LIMIT: ByteSize = ByteSize(64 << 20);
 
 /// A limit as it stands on the command line.
-pub(crate) fn parse_limit(text: &str) -> Result<ByteSize, String> {
+pub fn parse_limit(text: &str) -> Result<ByteSize, String> {
     let limit = text.parse()?;
     if limit < SMALLEST_LIMIT {
         return Err(format!("it is too small: at least {SMALLEST_LIMIT}"));
@@ -70,7 +70,7 @@ pub(crate) fn parse_limit(text: &str) -> Result<ByteSize, String> {
 
 impl Budget {
     /// Shares out a limit of at least [`SMALLEST_LIMIT`].
-    pub(crate) fn share_out(limit: ByteSize) -> Self {
+    pub fn share_out(limit: ByteSize) -> Self {
         // What is not counted below, measured: 17 MB for the process, 12 of them pages of its own code, and 15 MB for 1000 topics
         // with a producer each. The rest is for the commit that is being written.
         let counted = (limit.0 - (limit.0 / 4).max(52 << 20).min(limit.0 / 2)) as usize;
@@ -88,7 +88,7 @@ impl Budget {
 
     /// Commit blocks that the bookie keeps by itself. They are the newest of those that the entry cache keeps, so they are
     /// not counted twice.
-    pub(crate) fn recent_blocks(&self) -> usize {
+    pub fn recent_blocks(&self) -> usize {
         self.entry_cache / 4
     }
 }

@@ -15,7 +15,7 @@ use super::{ConfigError, Serving, Standalone};
 use crate::memory::Budget;
 
 /// `None` where the original writes 0 for "no limit".
-pub(crate) fn limit(number: u32) -> Option<u32> {
+pub fn limit(number: u32) -> Option<u32> {
     (number > 0).then_some(number)
 }
 
@@ -28,7 +28,7 @@ fn minutes(number: u32) -> Duration {
 }
 
 /// The address that clients are told who ask for none by name. `None`: that of the process.
-pub(crate) fn first_listener(keys: &Serving) -> Result<Option<&Listener>, ConfigError> {
+pub fn first_listener(keys: &Serving) -> Result<Option<&Listener>, ConfigError> {
     let Listeners { by_name, first } = &keys.advertised_listeners;
     match (keys.internal_listener_name.as_str(), first) {
         (_, None) => Ok(None),
@@ -38,7 +38,7 @@ pub(crate) fn first_listener(keys: &Serving) -> Result<Option<&Listener>, Config
 }
 
 /// Cluster, names and addresses are the process's to say.
-pub(crate) fn broker_config(keys: &Serving, budget: &Budget) -> BrokerConfig {
+pub fn broker_config(keys: &Serving, budget: &Budget) -> BrokerConfig {
     BrokerConfig {
         listeners: keys.advertised_listeners.by_name.clone(),
         shards: limit(keys.num_io_threads).map(|threads| threads as usize),
@@ -183,7 +183,7 @@ fn backlog_quota(keys: &Serving) -> broker::door::BacklogQuota {
     }
 }
 
-pub(crate) fn compaction_config(keys: &Standalone, budget: &Budget) -> CompactionConfig {
+pub fn compaction_config(keys: &Standalone, budget: &Budget) -> CompactionConfig {
     CompactionConfig {
         minor: Rewriting::from_keys(
             keys.minor_compaction_threshold.0,
@@ -206,7 +206,7 @@ pub(crate) fn compaction_config(keys: &Standalone, budget: &Budget) -> Compactio
     }
 }
 
-pub(crate) fn managed_ledger_config(keys: &Serving) -> ManagedLedgerConfig {
+pub fn managed_ledger_config(keys: &Serving) -> ManagedLedgerConfig {
     let rate = keys.managed_ledger_default_mark_delete_rate_limit;
     ManagedLedgerConfig {
         max_entries_per_ledger: u64::from(keys.managed_ledger_max_entries_per_ledger.0),
@@ -225,7 +225,7 @@ pub(crate) fn managed_ledger_config(keys: &Serving) -> ManagedLedgerConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Of, Values};
+    use crate::{Of, Values};
 
     #[test]
     fn further_addresses_by_name() {

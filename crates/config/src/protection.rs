@@ -161,16 +161,16 @@ const TABLE: &[Protection] = &[
 ];
 
 /// No process may start with a value.
-pub(super) struct Refusal {
+pub(crate) struct Refusal {
     /// What would happen.
-    pub(super) why: &'static str,
+    pub(crate) why: &'static str,
     /// `KEY=VALUE` that says that it is not meant.
-    pub(super) without: String,
-    pub(super) is_detail: bool,
+    pub(crate) without: String,
+    pub(crate) is_detail: bool,
 }
 
 /// `is_off`: whether a key was set to `false`.
-pub(super) fn refusal(key: &str, value: &str, is_off: impl Fn(&str) -> bool) -> Option<Refusal> {
+pub(crate) fn refusal(key: &str, value: &str, is_off: impl Fn(&str) -> bool) -> Option<Refusal> {
     let rows = TABLE.iter().flat_map(|protection| protection.keys.iter().map(move |row| (protection, row)));
     let (Protection { why, switch, .. }, (_, neutral)) = rows.into_iter().find(|(_, (name, _))| *name == key)?;
     if value.is_empty() || value.eq_ignore_ascii_case(neutral) || switch.is_some_and(is_off) {

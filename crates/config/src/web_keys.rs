@@ -27,11 +27,11 @@ keys! {
 
 impl Strangers {
     /// Connections of the binary protocol before the end of their handshakes. `max_files`: that this process may have open.
-    pub(crate) fn half_open(&self, max_files: Option<usize>) -> Option<usize> {
+    pub fn half_open(&self, max_files: Option<usize>) -> Option<usize> {
         count(self.max_half_open_connections, max_files)
     }
 
-    pub(crate) fn texts(&self) -> pulsar_listener::TextLimits {
+    pub fn texts(&self) -> pulsar_listener::TextLimits {
         pulsar_listener::TextLimits {
             name_bytes: self.max_name_bytes.0 as usize,
             properties_bytes: self.max_properties_bytes as usize,
@@ -40,7 +40,7 @@ impl Strangers {
     }
 
     /// Of the HTTP and HTTPS ports.
-    pub(crate) fn of_web(&self, max_files: Option<usize>) -> Limits {
+    pub fn of_web(&self, max_files: Option<usize>) -> Limits {
         Limits {
             connections: count(self.max_http_connections, max_files),
             connections_by_address: limit(self.max_http_connections_per_ip).map(|count| count as usize),

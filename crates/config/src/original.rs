@@ -16,17 +16,17 @@ static VALUES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
     rows.collect()
 });
 
-pub(crate) fn has(key: &str) -> bool {
+pub fn has(key: &str) -> bool {
     VALUES.contains_key(key) || FAMILIES.iter().any(|beginning| key.starts_with(beginning))
 }
 
 /// Whether the original would do the same without this line of a file.
-pub(super) fn says_nothing(key: &str, value: &str) -> bool {
+pub(crate) fn says_nothing(key: &str, value: &str) -> bool {
     value.is_empty() || VALUES.get(key).is_some_and(|values| values.split('\t').any(|neutral| neutral == value))
 }
 
 /// The key that somebody may have meant who wrote one that is not there.
-pub(super) fn nearest(key: &str) -> Option<&'static str> {
+pub(crate) fn nearest(key: &str) -> Option<&'static str> {
     let key = key.to_lowercase();
     let distance = |known: &str| strsim::osa_distance(&key, &known.to_lowercase());
     // One letter in five may be wrong.
@@ -36,7 +36,7 @@ pub(super) fn nearest(key: &str) -> Option<&'static str> {
 
 /// A file with all keys, each with one of those values; the last one if there are not so many.
 #[cfg(test)]
-pub(super) fn file(version: usize) -> String {
+pub(crate) fn file(version: usize) -> String {
     let line = |row: &str| {
         let (key, values) = row.split_once('\t').unwrap_or((row, ""));
         let value = values.split('\t').nth(version).or(values.split('\t').next_back());

@@ -9,7 +9,7 @@ use super::{ConfigError, Serving, Values};
 
 /// Roles, separated by commas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Roles(pub(crate) BTreeSet<String>);
+pub struct Roles(pub BTreeSet<String>);
 
 impl Parse for Roles {
     const EXPECTED: &'static str = "roles, separated by commas";
@@ -23,7 +23,7 @@ const PROVIDER: &str = "org.apache.pulsar.broker.authorization.PulsarAuthorizati
 
 /// Whose rules count. There are those of the original's default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Provider;
+pub struct Provider;
 
 impl Parse for Provider {
     const EXPECTED: &'static str =
@@ -34,7 +34,7 @@ impl Parse for Provider {
 }
 
 /// `None`: nobody is asked for rights.
-pub(super) fn authorization(keys: &Serving) -> Option<Authorization> {
+pub(crate) fn authorization(keys: &Serving) -> Option<Authorization> {
     let Provider = keys.authorization_provider;
     keys.authorization_enabled.then(|| Authorization {
         super_users: keys.super_user_roles.0.clone(),
@@ -54,7 +54,7 @@ const DETAILS: [(&str, &str); 7] = [
 ];
 
 /// Refuses details without their switch, and to ask for rights where nobody is asked who he is: everybody would be turned away.
-pub(super) fn check(values: &Values) -> Result<(), ConfigError> {
+pub(crate) fn check(values: &Values) -> Result<(), ConfigError> {
     let is_on = |key| values.text(key).is_some_and(|text| text.eq_ignore_ascii_case("true"));
     if is_on("authorizationEnabled") && !is_on("authenticationEnabled") {
         return Err(ConfigError::RightsOfNobody);
@@ -69,7 +69,7 @@ pub(super) fn check(values: &Values) -> Result<(), ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Of;
+    use crate::Of;
 
     fn read(sets: &str) -> Result<Option<Authorization>, String> {
         let all: Vec<String> = sets.split_whitespace().map(str::to_owned).collect();

@@ -16,6 +16,7 @@ mod changing;
 mod cluster_keys;
 mod identity_keys;
 mod keys;
+pub mod memory;
 mod original;
 mod protection;
 mod proxy_keys;
@@ -33,23 +34,23 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 use tracing::warn;
 
-pub(crate) use bookie_absent::Absent;
-pub(crate) use bookie_keys::{Bookie, PolicyClass};
-pub(crate) use changing::CHANGING;
-pub(crate) use cluster_keys::Cluster;
-pub(crate) use identity_keys::{Doorkeepers, Identity, OwnCredentialsError};
-pub(crate) use keys::{Serving, Standalone};
-pub(crate) use proxy_keys::Proxy;
-pub(crate) use report::explain;
-pub(crate) use rooms::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
-pub(crate) use secrets::is_secret;
-pub(crate) use table::{AtLeastOne, Host, text};
-pub(crate) use tls_keys::{Between, BookieTls, Offer, Tls};
-pub(crate) use web_keys::Strangers;
+pub use bookie_absent::Absent;
+pub use bookie_keys::{Bookie, PolicyClass};
+pub use changing::CHANGING;
+pub use cluster_keys::Cluster;
+pub use identity_keys::{Doorkeepers, Identity, OwnCredentialsError};
+pub use keys::{Serving, Standalone};
+pub use proxy_keys::Proxy;
+pub use report::explain;
+pub use rooms::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
+pub use secrets::is_secret;
+pub use table::{AtLeastOne, Host, text};
+pub use tls_keys::{Between, BookieTls, Offer, Tls};
+pub use web_keys::Strangers;
 
 /// Which process is configured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Of {
+pub enum Of {
     #[default]
     Standalone,
     Broker,
@@ -60,7 +61,7 @@ pub(crate) enum Of {
 
 impl Of {
     /// As on the command line.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Of::Standalone => "standalone",
             Of::Broker => "broker",
@@ -70,7 +71,7 @@ impl Of {
     }
 
     /// The keys that it acts on: key, default, unit, meaning.
-    pub(crate) fn rows(self) -> Vec<[&'static str; 4]> {
+    pub fn rows(self) -> Vec<[&'static str; 4]> {
         let serving = [Serving::rows(), Tls::rows(), Between::rows(), Strangers::rows(), Identity::rows()].concat();
         match self {
             Of::Standalone => [Standalone::rows(), &serving].concat(),
@@ -108,7 +109,7 @@ fn of_brokers(key: &str) -> bool {
 
 /// Raw values by key, with the source of each for error messages.
 #[derive(Debug, Default)]
-pub(crate) struct Values {
+pub struct Values {
     of: Of,
     by_key: BTreeMap<String, Value>,
 }
@@ -123,7 +124,7 @@ struct Value {
 
 /// Where a value comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Source {
+pub enum Source {
     Default,
     File(PathBuf),
     Variable(String),
@@ -145,7 +146,7 @@ impl fmt::Display for Source {
 
 /// Why a configuration was refused.
 #[derive(Debug, Error)]
-pub(crate) enum ConfigError {
+pub enum ConfigError {
     #[error("cannot read the configuration file {}", path.display())]
     Unreadable { path: PathBuf, source: std::io::Error },
     #[error("cannot parse line {line} of {}: expected `key=value`", path.display())]
@@ -171,7 +172,7 @@ pub(crate) enum ConfigError {
 /// A key that protects, and that nothing acts on. Its value may be a secret and is not told.
 #[derive(Debug, Error)]
 #[error("cannot start with {key} ({from}): {why}. To do without, take it away or add `--set {without}`")]
-pub(crate) struct Unprotected {
+pub struct Unprotected {
     key: String,
     from: Source,
     why: String,
@@ -189,7 +190,7 @@ struct WithoutEffect<'a> {
 
 impl Values {
     /// Reads every source that this process has.
-    pub(crate) fn read(of: Of, file: Option<&Path>, sets: &[String]) -> Result<Self, ConfigError> {
+    pub fn read(of: Of, file: Option<&Path>, sets: &[String]) -> Result<Self, ConfigError> {
         // What is no text belongs to others.
         let environment =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
@@ -197,7 +198,7 @@ impl Values {
     }
 
     /// The same with another environment, so that tests need not touch the process.
-    pub(crate) fn collect(
+    pub fn collect(
         of: Of,
         file: Option<&Path>,
         environment: impl Iterator<Item = (String, String)>,
@@ -273,7 +274,7 @@ impl Values {
     }
 
     /// Whether each value is one that its key may have.
-    pub(crate) fn check_types(&self) -> Result<(), ConfigError> {
+    pub fn check_types(&self) -> Result<(), ConfigError> {
         match self.of {
             Of::Standalone => drop((Serving::parse(self)?, Standalone::parse(self)?, Offer::parse(self)?)),
             Of::Broker => {
@@ -286,12 +287,12 @@ impl Values {
     }
 
     /// The value of a key as it was given.
-    pub(crate) fn text(&self, key: &str) -> Option<&str> {
+    pub fn text(&self, key: &str) -> Option<&str> {
         self.by_key.get(key).map(|value| value.text.as_str())
     }
 
     /// Warns of the keys that nothing acts on, in a broker. To be called when logging has started.
-    pub(crate) fn tell_without_effect(&self) {
+    pub fn tell_without_effect(&self) {
         self.doubts().iter().for_each(|doubt| warn!("{doubt}"));
         let WithoutEffect { known, unknown } = self.without_effect();
         for (key, meant) in unknown {
@@ -323,7 +324,7 @@ impl Values {
     }
 
     /// The same for a bookie, with what each of them means there.
-    pub(crate) fn absent_of_bookie(&self) -> Vec<(&str, &str, Absent)> {
+    pub fn absent_of_bookie(&self) -> Vec<(&str, &str, Absent)> {
         let unknown = self.by_key.iter().filter(|(key, _)| !Bookie::is_known(key));
         unknown
             .map(|(key, value)| (key.as_str(), secrets::shown(key, &value.text), bookie_absent::of(key, &value.text)))

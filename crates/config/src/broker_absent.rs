@@ -43,7 +43,7 @@ const FAMILIES: &[(&[&str], &str)] = &[
 ];
 
 /// `None`: no more can be said than that nothing acts on it.
-pub(super) fn why(key: &str) -> Option<&'static str> {
+pub(crate) fn why(key: &str) -> Option<&'static str> {
     let name = key.to_lowercase();
     FAMILIES.iter().find(|(parts, _)| parts.iter().any(|part| name.contains(part))).map(|(_, why)| *why)
 }

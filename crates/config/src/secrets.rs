@@ -55,21 +55,21 @@ const HARMLESS: &[&str] = &[
 ];
 
 /// Also of keys that nobody here has heard of: in doubt it is one.
-pub(crate) fn is_secret(key: &str) -> bool {
+pub fn is_secret(key: &str) -> bool {
     let name = key.to_lowercase();
     SMELLS.iter().any(|part| name.contains(part)) && !HARMLESS.contains(&key)
 }
 
 /// The value as others may see it.
-pub(super) fn shown<'a>(key: &str, value: &'a str) -> &'a str {
+pub(crate) fn shown<'a>(key: &str, value: &'a str) -> &'a str {
     if value.is_empty() || !is_secret(key) { value } else { HIDDEN }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::identity_keys::{Guard, Identity};
-    use crate::config::{Bookie, Cluster, Of, Serving, Standalone, Strangers, Tls, Values, original};
+    use crate::identity_keys::{Guard, Identity};
+    use crate::{Bookie, Cluster, Of, Serving, Standalone, Strangers, Tls, Values, original};
 
     #[test]
     fn what_is_secret() {

@@ -7,7 +7,7 @@ use super::secrets::shown;
 use super::{ConfigError, Source, Values};
 
 /// A type a key may have: how its text is read, and what is allowed, in words.
-pub(crate) trait Parse: Sized {
+pub trait Parse: Sized {
     const EXPECTED: &'static str;
     fn parse(text: &str) -> Option<Self>;
 }
@@ -56,7 +56,7 @@ impl Parse for f64 {
 
 /// A host as others are told it: nothing but its name or address. Empty: not set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Host(String);
+pub struct Host(String);
 
 impl Parse for Host {
     const EXPECTED: &'static str =
@@ -77,7 +77,7 @@ impl Deref for Host {
 
 impl Host {
     /// As it stands before a port. `None`: it is not set.
-    pub(crate) fn before_port(&self) -> Option<String> {
+    pub fn before_port(&self) -> Option<String> {
         match &*self.0 {
             "" => None,
             address if address.contains(':') => Some(format!("[{address}]")),
@@ -88,7 +88,7 @@ impl Host {
 
 /// An address to listen at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct BindAddress(pub(crate) IpAddr);
+pub struct BindAddress(pub IpAddr);
 
 impl Parse for BindAddress {
     const EXPECTED: &'static str = "an address of this machine or its name, such as 127.0.0.1, 0.0.0.0 for all, or ::1";
@@ -105,7 +105,7 @@ impl Parse for BindAddress {
 
 /// A count of which there is at least one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AtLeastOne(pub(crate) u32);
+pub struct AtLeastOne(pub u32);
 
 impl Parse for AtLeastOne {
     const EXPECTED: &'static str = "a whole number from 1 to 4294967295";
@@ -116,7 +116,7 @@ impl Parse for AtLeastOne {
 
 /// A share that switches something off at 0 or below.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Threshold(pub(crate) f64);
+pub struct Threshold(pub f64);
 
 impl Parse for Threshold {
     const EXPECTED: &'static str = "a number up to 1, 0 or less for never";
@@ -127,7 +127,7 @@ impl Parse for Threshold {
 
 /// A number that may be left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Optional(pub(crate) Option<u32>);
+pub struct Optional(pub Option<u32>);
 
 impl Parse for Optional {
     const EXPECTED: &'static str = "a whole number from 0 to 4294967295, or nothing";
@@ -141,17 +141,17 @@ macro_rules! keys {
     ($(#[$of:meta])* $table:ident; $($name:literal $field:ident: $type:ty = $default:literal, $unit:literal, $meaning:literal;)*) => {
         $(#[$of])*
         #[derive(Clone, Debug)]
-        pub(crate) struct $table {
-            $(#[doc = $meaning] pub(crate) $field: $type,)*
+        pub struct $table {
+            $(#[doc = $meaning] pub $field: $type,)*
             /// Each key with the text that was parsed at the start; secrets are hidden.
-            pub(crate) runtime: Vec<(&'static str, String)>,
+            pub runtime: Vec<(&'static str, String)>,
         }
 
         impl $table {
             /// Reads the keys out of `values`; a key that was not given has its default.
-            pub(crate) fn parse(values: &$crate::config::Values) -> Result<Self, $crate::config::ConfigError> {
-                use $crate::config::secrets::shown;
-                use $crate::config::table::{parse_one, text_of};
+            pub fn parse(values: &$crate::Values) -> Result<Self, $crate::ConfigError> {
+                use $crate::secrets::shown;
+                use $crate::table::{parse_one, text_of};
                 Ok(Self {
                     $($field: parse_one(values, $name, $default)?,)*
                     runtime: vec![$(($name, shown($name, text_of(values, $name, $default)).to_owned())),*],
@@ -160,29 +160,29 @@ macro_rules! keys {
 
             /// Reads the keys that `values` has; the others stay. Reading one again could fail: names of hosts are resolved.
             #[allow(dead_code, reason = "only one table changes while a process runs")]
-            pub(crate) fn take_over(&mut self, values: &$crate::config::Values) -> Result<(), $crate::config::ConfigError> {
+            pub fn take_over(&mut self, values: &$crate::Values) -> Result<(), $crate::ConfigError> {
                 $(if values.text($name).is_some() {
-                    self.$field = $crate::config::table::parse_one(values, $name, $default)?;
+                    self.$field = $crate::table::parse_one(values, $name, $default)?;
                 })*
                 Ok(())
             }
 
             /// Whether something in the project acts on this key.
-            pub(crate) fn is_known(key: &str) -> bool {
+            pub fn is_known(key: &str) -> bool {
                 matches!(key, $($name)|*)
             }
 
             /// The rows of the table: key, default, unit, meaning.
-            pub(crate) fn rows() -> &'static [[&'static str; 4]] {
+            pub fn rows() -> &'static [[&'static str; 4]] {
                 &[$([$name, $default, $unit, $meaning],)*]
             }
         }
     };
 }
-pub(super) use keys;
+pub(crate) use keys;
 
 /// Rows of key, default, unit and meaning, with a line of names above them.
-pub(crate) fn text(rows: &[[&str; 4]]) -> String {
+pub fn text(rows: &[[&str; 4]]) -> String {
     let head = [["key", "default", "unit", "meaning"]];
     let rows = || head.iter().chain(rows);
     let width = |column: usize| rows().map(|row| row[column].len()).max().unwrap_or(0);
@@ -191,11 +191,11 @@ pub(crate) fn text(rows: &[[&str; 4]]) -> String {
 }
 
 /// The text of a key. The original's own files leave values empty where they mean the default.
-pub(super) fn text_of<'a>(values: &'a Values, key: &str, default: &'a str) -> &'a str {
+pub(crate) fn text_of<'a>(values: &'a Values, key: &str, default: &'a str) -> &'a str {
     values.text(key).filter(|text| !text.is_empty()).unwrap_or(default)
 }
 
-pub(super) fn parse_one<T: Parse>(values: &Values, key: &'static str, default: &str) -> Result<T, ConfigError> {
+pub(crate) fn parse_one<T: Parse>(values: &Values, key: &'static str, default: &str) -> Result<T, ConfigError> {
     let text = text_of(values, key, default);
     let given = values.by_key.get(key);
     let from = || given.map_or(Source::Default, |value| value.source.clone());

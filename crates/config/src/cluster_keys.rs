@@ -7,7 +7,7 @@ use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, keys};
 
 /// How entries are protected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Digest(pub(crate) DigestType);
+pub struct Digest(pub DigestType);
 
 impl Parse for Digest {
     const EXPECTED: &'static str = "CRC32C, CRC32, MAC or DUMMY";
@@ -25,7 +25,7 @@ impl Parse for Digest {
 
 /// Names, separated by commas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Names(pub(crate) Vec<String>);
+pub struct Names(pub Vec<String>);
 
 impl Parse for Names {
     const EXPECTED: &'static str = "names, separated by commas";
@@ -84,7 +84,7 @@ keys! {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Serving, Values};
+    use crate::{Serving, Values};
 
     #[test]
     fn every_default_is_allowed_and_no_key_is_in_two_tables() {

@@ -52,7 +52,7 @@ const OF_BROKERS_ONLY: &[&str] = &[
 ];
 
 /// All keys of a proxy.
-pub(super) fn rows() -> impl Iterator<Item = [&'static str; 4]> {
+pub(crate) fn rows() -> impl Iterator<Item = [&'static str; 4]> {
     let shared = [Between::rows(), Tls::rows(), Strangers::rows(), Identity::rows()].into_iter().flatten();
     let shared = shared.filter(|[key, ..]| !Proxy::is_known(key) && !OF_BROKERS_ONLY.contains(key));
     Proxy::rows().iter().chain(shared).copied()
@@ -60,7 +60,7 @@ pub(super) fn rows() -> impl Iterator<Item = [&'static str; 4]> {
 
 impl Proxy {
     /// Of the binary protocol and of HTTP. `None`: there is only the one for TLS.
-    pub(crate) fn clear_ports(&self, values: &Values) -> [Option<u16>; 2] {
+    pub fn clear_ports(&self, values: &Values) -> [Option<u16>; 2] {
         [("servicePort", self.service_port), ("webServicePort", self.web_service_port)]
             .map(|(key, port)| (!values.closes_port(key)).then_some(port))
     }

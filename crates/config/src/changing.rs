@@ -4,7 +4,7 @@ use broker::Changes;
 
 use super::{ConfigError, Serving, Source, Values};
 
-pub(crate) const CHANGING: &[&str] = &[
+pub const CHANGING: &[&str] = &[
     "allowAutoSubscriptionCreation",
     "allowAutoTopicCreation",
     "allowAutoTopicCreationType",
@@ -48,7 +48,7 @@ pub(crate) const CHANGING: &[&str] = &[
 
 impl Serving {
     /// The same keys with some other values.
-    pub(crate) fn changed(&self, changes: &Changes) -> Result<Serving, ConfigError> {
+    pub fn changed(&self, changes: &Changes) -> Result<Serving, ConfigError> {
         let mut values = Values::default();
         for (key, text) in changes {
             let text = match default_of(key) {
