@@ -3,7 +3,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use metadata::MetadataError;
 use pulsar_proto::TopicName;
 
 /// Why a request was refused: one kind for each answer a door can give. The doors translate it by one exhaustive
@@ -87,18 +86,6 @@ impl BrokerError {
     pub fn stopping() -> Self {
         Self::new(BrokerErrorKind::ServiceNotReady, "the broker is stopping")
     }
-}
-
-/// The store failed, at this node.
-pub fn metadata_error(path: &str, error: MetadataError) -> BrokerError {
-    if let MetadataError::InvalidPath { reason, .. } = error {
-        // Trying again does not help.
-        return BrokerError::new(
-            BrokerErrorKind::NotAllowed,
-            format!("a name cannot be stored as `{path:.200}`: {reason}"),
-        );
-    }
-    BrokerError::new(BrokerErrorKind::Metadata, format!("metadata of `{path}`: {error}"))
 }
 
 pub fn topic_not_found(topic: &TopicName) -> BrokerError {

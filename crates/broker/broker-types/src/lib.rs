@@ -3,6 +3,7 @@
 //! Lives here: [`BrokerError`], the settings ([`BrokerConfig`]), limits that topics share, namespaces with their bundles, schemas
 //! as values. Must never know: who stores, serves or asks for them.
 
+mod bundle_host;
 mod bundles;
 mod config;
 mod error;
@@ -13,12 +14,13 @@ mod schema;
 mod system_topics;
 mod time_text;
 
+pub use self::bundle_host::{BackgroundFuture, BundleHost};
 pub use self::bundles::{Bundle, Bundles};
 pub use self::config::{
     BrokerConfig, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics, Listener, TopicCompaction, TopicType,
     TransactionsConfig,
 };
-pub use self::error::{BrokerError, BrokerErrorKind, WebAddress, metadata_error, topic_not_found};
+pub use self::error::{BrokerError, BrokerErrorKind, WebAddress, topic_not_found};
 pub use self::in_force::InForce;
 pub use self::limits::{RatesConfig, SharedLimits, since_start};
 pub use self::namespace::Namespace;

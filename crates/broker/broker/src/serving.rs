@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, Listener, Namespace, SharedLimits, TopicType, is_coordinator,
-    is_coordinator_log, is_pending_ack_log, is_system, metadata_error, topic_not_found,
+    is_coordinator_log, is_pending_ack_log, is_system, topic_not_found,
 };
 use bytes::Bytes;
 use ledger::{Chain, LedgerError, Ledgers};
@@ -24,7 +24,9 @@ use policies::{IsolationPolicies, PartitionedTopicMetadata, PersistencePolicies}
 use pulsar_proto::{NamespaceName, TopicName};
 use rate_limit::{Attempts, Rate};
 use schemas::SchemaRegistry;
-use tenancy::{Changed, ClusterUrls, NamespaceEphemeralData, Owner, OwnershipShell, Tenancy, TenancyLimits};
+use tenancy::{
+    Changed, ClusterUrls, NamespaceEphemeralData, Owner, OwnershipShell, Tenancy, TenancyLimits, metadata_error,
+};
 use tokio::runtime::RuntimeMetrics;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use topics::stats::QuotaChecks;
@@ -165,7 +167,8 @@ impl Broker {
             disabled: false,
             advertised_listeners: config.listeners.clone(),
         };
-        let ownership = Arc::new(OwnershipShell::new(store, &us, shards.clone()));
+        let ownership =
+            Arc::new(OwnershipShell::new(store, &us, shards.iter().map(|shard| shard.clone() as _).collect()));
         let limits = SharedLimits::new(config.rates.publish, config.rates.dispatch, count);
         let (retired, mut retiring) = mpsc::channel(MAX_RETIRED);
         let (mut ended, mut threads) = (Vec::new(), Vec::new());

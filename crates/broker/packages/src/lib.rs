@@ -11,13 +11,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use bookkeeper_proto::{EntryId, LedgerId};
-use broker_types::{BrokerError, BrokerErrorKind, metadata_error};
+use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use ledger::{Chain, Ledgers, OpenLedger, WriteError};
 use metadata::{Expected, MetadataStore};
 use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use serde::{Deserialize, Serialize};
+use tenancy::metadata_error;
 
 /// What a package may be for.
 pub const PACKAGE_KINDS: [&str; 3] = ["function", "sink", "source"];

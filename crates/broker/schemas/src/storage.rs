@@ -4,12 +4,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bookkeeper_proto::{EntryId, LedgerId};
-use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaPlace, SchemaType, SchemaVersion, metadata_error};
+use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaPlace, SchemaType, SchemaVersion};
 use bytes::Bytes;
 use ledger::Ledgers;
 use metadata::{Expected, MetadataStore};
 use parking_lot::Mutex;
 use prost::Message;
+use tenancy::metadata_error;
 
 use super::formats::{IndexEntry, KeyValuePair, PositionInfo, SchemaEntry, SchemaInfo, SchemaLocator};
 

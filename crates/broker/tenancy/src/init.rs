@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker_types::{BrokerError, Bundles, metadata_error};
+use broker_types::{BrokerError, Bundles};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use metadata::{Expected, MetadataStore};
@@ -10,7 +10,7 @@ use policies::{ClusterData, PartitionedTopicMetadata, Policies, TenantInfo};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Tenancy, TenancyLimits, encode};
+use super::{Tenancy, TenancyLimits, encode, metadata_error};
 
 /// Of a new namespace, where nobody says otherwise: so many bundles spread over the brokers of a cluster.
 const BUNDLES: u32 = 16;

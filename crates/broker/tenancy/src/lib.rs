@@ -18,9 +18,9 @@ mod topics;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use broker_types::{BrokerError, BrokerErrorKind, Namespace, metadata_error};
+use broker_types::{BrokerError, BrokerErrorKind, Namespace};
 use bytes::Bytes;
-use metadata::{Expected, MetadataStore};
+use metadata::{Expected, MetadataError, MetadataStore};
 use parking_lot::{Mutex, RwLock};
 use policies::TenantInfo;
 use rustc_hash::FxHashMap;
@@ -108,6 +108,18 @@ impl Tenancy {
     async fn children(&self, path: &str) -> Result<Vec<String>, BrokerError> {
         self.store.children(path).await.map_err(|error| metadata_error(path, error))
     }
+}
+
+/// Converts a failure of the metadata store at `path` into the error that clients get.
+pub fn metadata_error(path: &str, error: MetadataError) -> BrokerError {
+    if let MetadataError::InvalidPath { reason, .. } = error {
+        // Trying again does not help.
+        return BrokerError::new(
+            BrokerErrorKind::NotAllowed,
+            format!("a name cannot be stored as `{path:.200}`: {reason}"),
+        );
+    }
+    BrokerError::new(BrokerErrorKind::Metadata, format!("metadata of `{path}`: {error}"))
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {

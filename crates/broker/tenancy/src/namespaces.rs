@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 
-use broker_types::{BrokerError, BrokerErrorKind, Bundles, Namespace, SharedLimits, metadata_error};
+use broker_types::{BrokerError, BrokerErrorKind, Bundles, Namespace, SharedLimits};
 use metadata::{Event, Expected, Watch};
 use policies::{ClusterData, LeaderBroker, LocalPolicies, Policies, TenantInfo};
 use pulsar_proto::NamespaceName;
 
-use super::Tenancy;
 use super::resource_groups::{RESOURCE_GROUPS, group_of};
+use super::{Tenancy, metadata_error};
 
 /// Whose policies an event may have changed.
 pub enum Changed {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, Bundle, Bundles, Listener, WebAddress};
+use broker_types::{BrokerError, BrokerErrorKind, Bundle, BundleHost, Bundles, Listener, WebAddress};
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use metadata::{CreateMode, Event as Change, Expected, MetadataError, MetadataStore, SessionState};
@@ -25,7 +25,6 @@ use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use topics::{Command, Mailbox};
 
 use crate::namespaces::local_path;
 
@@ -238,11 +237,11 @@ pub struct OwnershipShell {
     us: Bytes,
     /// Nobody knows who owns what: the store has not been heard of for too long.
     is_blind: AtomicBool,
-    shards: Arc<[Arc<Mailbox>]>,
+    shards: Vec<Arc<dyn BundleHost>>,
 }
 
 impl OwnershipShell {
-    pub fn new(store: Arc<dyn MetadataStore>, us: &NamespaceEphemeralData, shards: Arc<[Arc<Mailbox>]>) -> Self {
+    pub fn new(store: Arc<dyn MetadataStore>, us: &NamespaceEphemeralData, shards: Vec<Arc<dyn BundleHost>>) -> Self {
         let us = serde_json::to_vec(us).expect("plain struct with string keys always encodes").into();
         Self { core: Mutex::new(Ownership::new()), store, us, is_blind: AtomicBool::new(false), shards }
     }
@@ -281,14 +280,9 @@ impl OwnershipShell {
 
     /// Closes topics and deletes the node; what cannot be deleted stays ours, which is found out by whoever wants it.
     async fn release(&self, bundle: &Bundle, tenure: u64) {
-        let closing = self.shards.iter().map(|shard| {
-            let (reply, closed) = oneshot::channel();
-            shard.post(Command::CloseBundle { bundle: bundle.clone(), tenure, reply });
-            closed
-        });
+        let closing = self.shards.iter().map(|shard| shard.close_bundle(bundle.clone(), tenure));
         for closed in closing.collect::<Vec<_>>() {
-            // A shard that has stopped has closed its topics.
-            let _ = closed.await;
+            closed.await;
         }
         let path = bundle.owner_path();
         let deleted = match self.store.get(&path).await {
@@ -386,7 +380,7 @@ impl OwnershipShell {
         match self.store.get(&path).await {
             Ok(Some(node)) if !node.stat.mine && node.value != self.us => parse_owner(bundle, &node.value).map(Some),
             Ok(_) => Ok(None),
-            Err(error) => Err(broker_types::metadata_error(&path, error)),
+            Err(error) => Err(crate::metadata_error(&path, error)),
         }
     }
 
@@ -445,7 +439,7 @@ impl OwnershipShell {
                 }
                 Effect::Unloaded(done) => drop(done.send(())),
                 Effect::CloseTopics { term } => {
-                    self.shards.iter().for_each(|shard| shard.post(Command::NewTerm { term }));
+                    self.shards.iter().for_each(|shard| shard.begin_term(term));
                 }
             }
         }
@@ -455,7 +449,7 @@ impl OwnershipShell {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(task)),
-            Err(_) => self.shards[0].post(Command::Spawn(Box::new(move || Box::pin(task)))),
+            Err(_) => self.shards[0].spawn(Box::pin(task)),
         }
     }
 
@@ -475,7 +469,7 @@ impl OwnershipShell {
 
     async fn is_split(&self, bundle: &Bundle) -> Result<bool, BrokerError> {
         let path = local_path(bundle.namespace());
-        let node = self.store.get(&path).await.map_err(|error| broker_types::metadata_error(&path, error))?;
+        let node = self.store.get(&path).await.map_err(|error| crate::metadata_error(&path, error))?;
         let stored = node.and_then(|node| serde_json::from_slice::<LocalPolicies>(&node.value).ok()?.bundles);
         Ok(stored.is_some_and(|data| Bundles::parse(&data).is_ok_and(|bundles| bundles.divide(bundle))))
     }
@@ -490,7 +484,7 @@ impl OwnershipShell {
                     return Ok(Held::Us);
                 }
                 Err(MetadataError::BadVersion { .. } | MetadataError::OutcomeUnknown { .. }) => {}
-                Err(error) => return Err(broker_types::metadata_error(&path, error)),
+                Err(error) => return Err(crate::metadata_error(&path, error)),
             }
             match self.store.get(&path).await {
                 Ok(Some(node)) if node.stat.mine => return Ok(Held::Us),
@@ -498,14 +492,14 @@ impl OwnershipShell {
                 Ok(Some(node)) if node.value == self.us => {
                     match self.store.delete(&path, Expected::Version(node.stat.version)).await {
                         Err(error) if !error.is_not_found() && !error.is_bad_version() => {
-                            return Err(broker_types::metadata_error(&path, error));
+                            return Err(crate::metadata_error(&path, error));
                         }
                         _ => {}
                     }
                 }
                 Ok(Some(node)) => return parse_owner(bundle, &node.value).map(Held::Other),
                 Ok(None) => {}
-                Err(error) => return Err(broker_types::metadata_error(&path, error)),
+                Err(error) => return Err(crate::metadata_error(&path, error)),
             }
         }
         Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("the owner of bundle `{bundle}` is changing")))
@@ -610,7 +604,7 @@ mod tests {
     #[tokio::test]
     async fn nobody_takes_a_bundle_that_has_been_split() {
         let store = Arc::new(metadata::MemoryStore::default());
-        let shell = Arc::new(OwnershipShell::new(store.clone(), &NamespaceEphemeralData::default(), [].into()));
+        let shell = Arc::new(OwnershipShell::new(store.clone(), &NamespaceEphemeralData::default(), Vec::new()));
         let local = LocalPolicies { bundles: Some(Bundles::even(2).data()), ..LocalPolicies::default() };
         store.put(&local_path("t/n"), crate::encode(&local), Expected::Any).await.unwrap();
         let [whole, part] = [1, 2].map(|count| Bundles::even(count).of("t/n", 0));

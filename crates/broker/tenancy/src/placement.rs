@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use broker_types::{BrokerError, Bundle, WebAddress, metadata_error};
+use broker_types::{BrokerError, Bundle, WebAddress};
 use metadata::Expected;
 use policies::{FailureDomain, IsolationPolicies, IsolationPolicy};
 use serde_json::Value;
 
 use crate::namespaces::{check_name, not_found};
-use crate::{NamespaceEphemeralData, Tenancy};
+use crate::{NamespaceEphemeralData, Tenancy, metadata_error};
 
 fn isolation_path(cluster: &str) -> String {
     format!("/admin/clusters/{cluster}/namespaceIsolationPolicies")

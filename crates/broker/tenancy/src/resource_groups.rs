@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use broker_types::{BrokerError, BrokerErrorKind, SharedLimits, metadata_error, since_start};
+use broker_types::{BrokerError, BrokerErrorKind, SharedLimits, since_start};
 use metadata::Expected;
 use policies::{Policies, ResourceGroup};
 use rate_limit::{Limit, Rate, Rates};
 
 use super::namespaces::{check_name, not_found};
-use super::{Tenancy, encode};
+use super::{Tenancy, encode, metadata_error};
 
 /// A group's limits stay when its rates change: whoever shares them goes on sharing them.
 pub(super) struct GroupLimits {

@@ -1,10 +1,11 @@
 //! The load that operators expect of bundles. Without a bundle: of all that have no quota of their own.
 
-use broker_types::{BrokerError, Bundle, metadata_error};
+use broker_types::{BrokerError, Bundle};
 use metadata::Expected;
 use policies::ResourceQuota;
 
 use crate::Tenancy;
+use crate::metadata_error;
 
 pub(crate) const QUOTAS: &str = "/loadbalance/resource-quota";
 

@@ -1,6 +1,6 @@
 //! Which topics there are.
 
-use broker_types::{BrokerError, BrokerErrorKind, metadata_error};
+use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use managed_ledger::ManagedLedger;
 use metadata::{Expected, Watch};
@@ -9,6 +9,7 @@ use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
 use super::Tenancy;
+use crate::metadata_error;
 use crate::stored_info::StoredTopicInfo;
 
 fn partitioned_path(topic: &TopicName) -> String {

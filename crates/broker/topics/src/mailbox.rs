@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bookkeeper_proto::{AddDone, AddSink};
-use broker_types::{BrokerConfig, BrokerError, Bundle, InForce, Namespace, SharedLimits};
+use broker_types::{BackgroundFuture, BrokerConfig, BrokerError, Bundle, BundleHost, InForce, Namespace, SharedLimits};
 use managed_ledger::{Entry, Kept, Position, Scanned};
 use parking_lot::Mutex;
 use pulsar_proto::transaction::{Outcome, TxnId};
@@ -494,6 +494,23 @@ impl Mailbox {
         let rest = std::mem::take(&mut queue.commands);
         drop(queue);
         drop(rest);
+    }
+}
+
+impl BundleHost for Mailbox {
+    fn close_bundle(&self, bundle: Bundle, tenure: u64) -> BackgroundFuture {
+        let (reply, closed) = oneshot::channel();
+        self.post(Command::CloseBundle { bundle, tenure, reply });
+        // A dropped sender means that the shard has stopped, and with that it has closed its topics.
+        Box::pin(async move { closed.await.unwrap_or(()) })
+    }
+
+    fn begin_term(&self, term: u64) {
+        self.post(Command::NewTerm { term });
+    }
+
+    fn spawn(&self, task: BackgroundFuture) {
+        self.post(Command::Spawn(Box::new(move || task)));
     }
 }
 

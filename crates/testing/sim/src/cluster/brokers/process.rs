@@ -112,7 +112,8 @@ impl Process {
         let shards: Arc<[Arc<Mailbox>]> = (0..plan.shards).map(|_| Arc::default()).collect();
         let outbound = Arc::new(OutboundBudget::new(1 << 20, shards.clone()));
         let us = NamespaceEphemeralData { native_url: url(life.0), ..NamespaceEphemeralData::default() };
-        let ownership = Arc::new(OwnershipShell::new(store, &us, shards.clone()));
+        let ownership =
+            Arc::new(OwnershipShell::new(store, &us, shards.iter().map(|shard| shard.clone() as _).collect()));
         let mut process = Process {
             life,
             client,

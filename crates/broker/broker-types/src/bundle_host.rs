@@ -1,0 +1,23 @@
+//! The interface through which bundle ownership reaches the shards, so that neither side depends on the other.
+
+use std::pin::Pin;
+
+use crate::Bundle;
+
+/// A future that may run on any thread and has no result.
+pub type BackgroundFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// A shard, as the owner of bundles sees it. Each method queues its request before it returns, so requests arrive in
+/// the order of the calls.
+pub trait BundleHost: Send + Sync {
+    /// Closes the topics of `bundle` and voids what was granted in this `tenure` of it or an earlier one.
+    ///
+    /// The future completes when the topics are closed, or when the shard has stopped, which closes them too.
+    fn close_bundle(&self, bundle: Bundle, tenure: u64) -> BackgroundFuture;
+
+    /// Begins a new term of ownership, which closes the topics that were opened in earlier terms.
+    fn begin_term(&self, term: u64);
+
+    /// Runs `task` on the shard's thread.
+    fn spawn(&self, task: BackgroundFuture);
+}
