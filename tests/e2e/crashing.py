@@ -7,7 +7,7 @@ from bookies import Bookie, ZooKeeper
 from hulse import BINARY
 
 # The developer commands; among them are programs with our own client.
-XTASK = os.environ.get("HULSE_XTASK", "target/debug/xtask")
+XTASK = os.environ.get("HULSE_XTASK", "target/debug/devtools")
 
 
 class Cluster:

@@ -1,199 +1,32 @@
-//! Developer commands. `cargo xtask test` is everything that must pass; the others are longer or print figures.
+//! Developer commands. `cargo xtask test` runs everything that must pass; `cargo xtask` lists the others.
+//!
+//! This program only starts other programs. Commands that link product crates or large libraries, such as benchmarks
+//! and packaging, are in `crates/testing/devtools`. To add a command, start in [`cli`].
 
-mod bench;
-mod documents;
-mod instructions;
-mod ledgers;
-mod licences;
-mod package;
-mod rooms;
-mod run;
-mod schedules;
-mod venv;
+mod cli;
+mod end_to_end;
+mod fuzz;
+mod lint;
+mod python;
+mod rust_tests;
+mod steps;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use xtask::build;
+use xtask::run::{self, Failed, cargo};
 
-use crate::run::{Failed, cargo, step};
-
-#[derive(Parser)]
-#[command(name = "cargo xtask", about = "Developer commands of the project")]
-struct Cli {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Subcommand)]
-enum Command {
-    /// Everything that must pass before a change lands: format, lints, rooms, licences, tests, end to end
-    Test,
-    /// Format, lints, rooms and licences only
-    Lint,
-    /// The real binary with the official clients only (Python; Java and Go where installed); arguments go to pytest
-    EndToEnd {
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<String>,
-    },
-    /// kill -9 under load with the official client, again and again on the same data
-    CrashTest {
-        /// How many kills
-        #[arg(long, default_value_t = 100)]
-        kills: u32,
-    },
-    /// Transactions with the Java client: `exactly-once [--rounds 1000]` under kill -9, `costs`, `handover` to the original and back, or
-    /// `frameworks` (Spring and Flink)
-    Transactions {
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<String>,
-    },
-    /// One million messages of 1 KB: every subscription type, single and batched, receiver queues from 0 to 50 000
-    Million {
-        /// Messages of each run (a tenth with a receiver queue of 0 or 1)
-        #[arg(long, default_value_t = 1_000_000)]
-        messages: u64,
-    },
-    /// Ten million delayed messages over a kill -9, and the cost of a message beside a million unacknowledged ones
-    Waiting {
-        /// Those of tests/e2e/waiting.py
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<String>,
-    },
-    /// Loads whose cost must grow no faster than they do: limits for many producers, many backlogs on one connection, holes
-    Cliffs {
-        /// Those of tests/e2e/cliffs.py
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<String>,
-    },
-    /// 10 000 producers and 10 000 consumers on 1 000 topics over 200 connections: time to connect, memory of each
-    Crowd,
-    /// Whether the original's administration client makes the requests that `hulse admin` is tested with
-    AdminRequests,
-    /// Every verb of pulsar-admin against this server and the original, prepared alike; writes docs/verbs.md
-    AdminVerbs,
-    /// Which queries of Grafana dashboards about brokers return data; needs `prometheus`
-    Dashboards {
-        /// With dashboards as *.json
-        #[arg(required = true)]
-        folders: Vec<String>,
-    },
-    /// How long it takes from an archive of `package` to the first message
-    FirstMessage { archive: String },
-    /// How long lists and statistics take with 100 000 open topics
-    ManyTopics,
-    /// Topics are created and deleted, twice: how fast, and whether the memory comes back
-    Churn {
-        /// How many
-        #[arg(long, default_value_t = 100_000)]
-        topics: u32,
-    },
-    /// Clusters of bookies, brokers, their users and a metadata store in simulated time, with whatever may break: until a promise is
-    /// broken
-    Sim {
-        /// How many histories
-        #[arg(long, default_value_t = 20_000)]
-        seeds: u64,
-        /// The first one's seed
-        #[arg(long, default_value_t = 0)]
-        seed: u64,
-        /// Only brokers and their topics; else they get a history for every twenty of ledgers
-        #[arg(long)]
-        brokers: bool,
-        /// Make mistakes on purpose instead, and say in which history each was found
-        #[arg(long)]
-        mistakes: bool,
-    },
-    /// Random schedules on the real server: consumers come and go, topics move, the server is killed; until a promise is broken
-    Schedules(schedules::Args),
-    /// Server CPU, written bytes, memory, throughput and latency under load, of Hulse, the original, Kafka and the floor in turn
-    Bench(bench::Args),
-    /// The server that only receives, syncs and sends; `bench` starts it
-    #[command(hide = true)]
-    Floor(bench::floor::Args),
-    /// Whether a message takes more instructions than it did; needs valgrind
-    Instructions(instructions::Args),
-    /// Latency, throughput, CPU and written bytes of bookies over the BookKeeper protocol, side by side, and their reads
-    BenchBookie(bench::bookie::Args),
-    /// Our BookKeeper client on a running cluster, whoever serves its bookies
-    #[command(subcommand)]
-    Ledgers(ledgers::Command),
-    /// How long adds take while a bookie is killed, by our client and by the original's
-    Outage {
-        /// With three, nobody can take over
-        #[arg(long, default_value_t = 4)]
-        bookies: u32,
-    },
-    /// How fast auto-recovery copies what a killed bookie had, and how long adds take meanwhile
-    Replication {
-        /// How much is written before (10^6 bytes); the bookies hold it three times
-        #[arg(long, default_value_t = 1000)]
-        megabytes: u64,
-        /// Entries that are copied at once: `rereplicationEntryBatchSize`
-        #[arg(long, default_value_t = 10)]
-        batch: u32,
-    },
-    /// Lists anew the functions that a server runs, which the linker puts together; needs valgrind
-    Order,
-    /// What users install: a static binary as an archive, a Debian package and a container image
-    Package(package::Args),
-    /// Time from the start of the process until it serves, idle memory, size of the binary
-    Startup(bench::StartupArgs),
-}
+use crate::cli::Action;
+use crate::steps::Steps;
 
 fn main() -> ExitCode {
-    // Cargo says at run time, too, where this is: a build folder may serve several checkouts.
+    // The variable is read at run time because one build directory may serve several checkouts.
     let own = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    let root = Path::new(&own).parent().expect("xtask lies in the workspace");
+    let root = Path::new(&own).parent().expect("xtask is inside the workspace");
     std::env::set_current_dir(root).expect("the workspace exists");
-    let done = match Cli::parse().command {
-        Command::Test => test(),
-        Command::Lint => lint(),
-        Command::EndToEnd { arguments } => end_to_end(&arguments),
-        Command::CrashTest { kills } => script("tests/e2e/crash.py", &["--kills", &kills.to_string()]),
-        Command::Transactions { arguments } => {
-            script("tests/e2e/transactions.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>())
-        }
-        Command::Waiting { arguments } => {
-            script("tests/e2e/waiting.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>())
-        }
-        Command::Cliffs { arguments } => {
-            script("tests/e2e/cliffs.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>())
-        }
-        Command::Million { messages } => script("tests/e2e/million.py", &["--messages", &messages.to_string()]),
-        Command::Crowd => script("tests/e2e/crowd.py", &[]),
-        Command::AdminRequests => script("tests/e2e/admin_requests.py", &[]),
-        Command::AdminVerbs => script("tests/e2e/admin_verbs.py", &[]),
-        Command::Dashboards { folders } => {
-            script("tests/e2e/dashboards.py", &folders.iter().map(String::as_str).collect::<Vec<_>>())
-        }
-        Command::FirstMessage { archive } => run::command("python3", &["tests/e2e/first_message.py", &archive], &[]),
-        Command::ManyTopics => script("tests/e2e/many_topics.py", &[]),
-        Command::Churn { topics } => script("tests/e2e/churn.py", &["--topics", &topics.to_string()]),
-        Command::Sim { seeds, seed, brokers, mistakes } => {
-            let (seeds, seed) = (seeds.to_string(), seed.to_string());
-            let program = ["run", "--release", "--package", "sim", "--example", "clusters", "--"];
-            let options = [(brokers, "--brokers"), (mistakes, "--mistakes")];
-            let options: Vec<&str> = options.iter().filter(|(is_on, _)| *is_on).map(|(_, option)| *option).collect();
-            cargo(&[&program[..], &["--seeds", &seeds, "--seed", &seed], &options[..]].concat())
-        }
-        Command::Schedules(args) => schedules::run(&args),
-        Command::Bench(args) => bench::run(&args),
-        Command::Floor(args) => bench::floor::run(&args).map_err(run::failed),
-        Command::Instructions(args) => instructions::run(&args),
-        Command::BenchBookie(args) => bench::bookie::run(&args),
-        Command::Ledgers(command) => ledgers::run(command),
-        Command::Outage { bookies } => script("tests/e2e/outage.py", &["--bookies", &bookies.to_string()]),
-        Command::Replication { megabytes, batch } => {
-            let (megabytes, batch) = (megabytes.to_string(), batch.to_string());
-            script("tests/e2e/replication.py", &["--megabytes", &megabytes, "--batch", &batch])
-        }
-        Command::Order => order(),
-        Command::Package(args) => package::run(&args),
-        Command::Startup(args) => bench::startup(&args),
-    };
-    match done {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match dispatch(&arguments.iter().map(String::as_str).collect::<Vec<_>>()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failed(what)) => {
             eprintln!("xtask: {what}");
@@ -202,74 +35,66 @@ fn main() -> ExitCode {
     }
 }
 
-fn lint() -> Result<(), Failed> {
-    step("format", || cargo(&["fmt", "--all", "--check"]))?;
-    step("rooms", rooms::check)?;
-    step("licences", licences::check)?;
-    step("documents", documents::check)?;
-    step("lints", || cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))
+fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
+    let (name, arguments) = match command_line {
+        [] | ["help" | "--help" | "-h"] => {
+            print!("{}", cli::help());
+            return Ok(());
+        }
+        ["help", name] => return dispatch(&[name, "--help"]),
+        [name, arguments @ ..] => (*name, arguments),
+    };
+    let (action, about) =
+        cli::find(name).ok_or_else(|| Failed(format!("unknown command `{name}`\n\n{}", cli::help())))?;
+    if matches!(arguments, ["--help" | "-h"]) && !action.has_own_help() {
+        println!("{about}");
+        return Ok(());
+    }
+    match (action, arguments) {
+        (Action::Test, []) => with_step_table(test),
+        (Action::Lint, []) => with_step_table(lint::run),
+        (Action::Order, []) => python::run(&build::release_binary_with_symbols()?, &["tests/e2e/order.py"]),
+        (Action::FirstMessage, [archive]) => run::command("python3", &["tests/e2e/first_message.py", archive], &[]),
+        (Action::PlainScript(script), []) => python::script(script, &[]),
+        (Action::Test | Action::Lint | Action::Order | Action::FirstMessage | Action::PlainScript(_), _) => {
+            Err(Failed(format!("wrong arguments: see `cargo xtask {name} --help`")))
+        }
+        (Action::EndToEnd, _) => end_to_end::command(arguments),
+        (Action::Fuzz, _) => fuzz::command(arguments),
+        (Action::Sim, _) => {
+            cargo(&[&["run", "--release", "--package", "sim", "--example", "clusters", "--"], arguments].concat())
+        }
+        (Action::Script(script), _) => python::script(script, arguments),
+        (Action::Devtools, _) => run::command(&build::dev_binary("devtools")?, command_line, &[]),
+    }
 }
 
-fn test() -> Result<(), Failed> {
-    let _release = run::HeadStart::begin();
-    lint()?;
-    step("tests", || cargo(&["test", "--workspace", "--no-fail-fast"]))?;
-    step("release build", || run::release_binary().map(drop))?;
-    step("instructions", || instructions::run(&instructions::Args::default()))?;
-    let flaky = end_to_end_with_second_try()?;
-    step("kill -9 (short; `cargo xtask crash-test` for the full run)", || {
-        script("tests/e2e/crash.py", &["--kills", "8"])
-    })?;
+/// Runs `command` and then prints how long each of its steps took, also if one failed.
+fn with_step_table(command: fn(&mut Steps) -> Result<(), Failed>) -> Result<(), Failed> {
+    let mut steps = Steps::default();
+    let result = command(&mut steps);
+    eprint!("\n{}", steps.table());
+    result
+}
+
+/// Runs everything that must pass. The Rust tests use the dev profile, which has overflow checks and debug
+/// assertions. The steps after them use the release binary, because that is what users run.
+fn test(steps: &mut Steps) -> Result<(), Failed> {
+    let _release = build::BackgroundRelease::start();
+    lint::run(steps)?;
+    let programs = steps.run("Rust tests: build", rust_tests::build)?;
+    steps.run("Rust tests", || rust_tests::run(programs))?;
+    let server = steps.run("release build", build::release_binary)?;
+    steps.run("instructions", || dispatch(&["instructions"]))?;
+    let flaky = steps.run("end-to-end tests", || end_to_end::all_with_second_try(&server))?;
+    steps.run("kill -9", || python::script("crash", &["--kills", "8"]))?;
     for test in flaky {
         eprintln!("FLAKY, failed once and then passed by itself: {test}");
     }
     Ok(())
 }
 
-/// Tests that fail are run once more by themselves. Returns those that pass then: each is a defect to mend.
-fn end_to_end_with_second_try() -> Result<Vec<String>, Failed> {
-    let cache = run::target().join("e2e-cache");
-    let _ = std::fs::remove_dir_all(&cache);
-    let option = format!("cache_dir={}", std::path::absolute(&cache).map_err(run::failed)?.display());
-    let arguments = ["-o".to_owned(), option];
-    let Err(first) = end_to_end(&arguments) else { return Ok(Vec::new()) };
-    let Ok(failed) = std::fs::read(cache.join("v/cache/lastfailed")) else { return Err(first) };
-    let failed: BTreeMap<String, bool> = serde_json::from_slice(&failed).map_err(run::failed)?;
-    // More than a few have a common cause.
-    if failed.is_empty() || failed.len() > 5 {
-        return Err(first);
-    }
-    let again = ["-n", "0", "--last-failed", "--last-failed-no-failures", "none"];
-    end_to_end(&[&arguments[..], &again.map(str::to_owned)].concat())?;
-    Ok(failed.into_keys().collect())
-}
-
-fn end_to_end(arguments: &[String]) -> Result<(), Failed> {
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    step("end to end", || {
-        // Most of their time they wait. Skipped ones are named with their reason.
-        let mut all = vec!["-m", "pytest", "-q", "-rs", "-n", "2", "--dist", "worksteal", "tests/e2e"];
-        all.extend(arguments);
-        python(&all)
-    })
-}
-
-fn order() -> Result<(), Failed> {
-    let binary = run::release_binary_with_symbols()?;
-    run::command("python3", &["tests/e2e/order.py"], &[("HULSE_BIN", &binary)])
-}
-
-fn script(path: &str, arguments: &[&str]) -> Result<(), Failed> {
-    let mut all = vec![path];
-    all.extend(arguments);
-    python(&all)
-}
-
-/// Runs what needs the server, the official clients or this program.
-fn python(arguments: &[&str]) -> Result<(), Failed> {
-    let python = venv::python()?;
-    let binary = run::release_binary()?;
-    let own = std::env::current_exe().map_err(run::failed)?.display().to_string();
-    let variables = [("HULSE_BIN", &*binary), ("HULSE_XTASK", &own), ("HULSE_E2E_BUILD", &run::clients())];
-    run::command(&python, arguments, &variables)
+/// Returns the number of cores that this process may use.
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }

@@ -1,13 +1,15 @@
-//! Running programs and saying what takes how long.
+//! Runs other programs and turns their failures into one error type.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
-/// What went wrong, for a developer.
-pub(crate) struct Failed(pub(crate) String);
+/// A failure, described for the developer who ran the command.
+#[derive(Debug)]
+pub struct Failed(pub String);
 
-/// An error with its causes.
-pub(crate) fn failed(error: impl std::error::Error) -> Failed {
+/// Describes `error` together with its chain of causes.
+pub fn failed(error: impl std::error::Error) -> Failed {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
@@ -17,26 +19,28 @@ pub(crate) fn failed(error: impl std::error::Error) -> Failed {
     Failed(text)
 }
 
-/// Runs on this thread.
-pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failed>>) -> Result<T, Failed> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Failed(format!("cannot start: {error}")))?.block_on(work)
+/// Prepares a child process that does not inherit the variables by which `cargo run` describes this package.
+///
+/// Build scripts such as that of `ring` watch these variables. A child cargo that saw them would rebuild what a cargo
+/// started from the shell has just built, and the other way round.
+pub fn child(program: impl AsRef<OsStr>) -> Command {
+    let mut child = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.to_str().is_some_and(describes_this_package) {
+            child.env_remove(name);
+        }
+    }
+    child
 }
 
-/// Prints the step's name before and its duration after it.
-pub(crate) fn step(name: &str, run: impl FnOnce() -> Result<(), Failed>) -> Result<(), Failed> {
-    eprintln!("\n== {name}");
-    #[expect(clippy::disallowed_methods, reason = "progress for a person at the terminal")]
-    let started = std::time::Instant::now();
-    run()?;
-    eprintln!("== {name}: {:.1} s", started.elapsed().as_secs_f64());
-    Ok(())
+fn describes_this_package(variable: &str) -> bool {
+    variable.starts_with("CARGO_PKG_") || variable.starts_with("CARGO_MANIFEST_") || variable == "OUT_DIR"
 }
 
-/// Runs a program to its end; anything but exit code 0 is a failure.
-pub(crate) fn command(program: &str, arguments: &[&str], variables: &[(&str, &str)]) -> Result<(), Failed> {
+/// Runs a program to its end with additional environment variables. Any exit code but 0 is a failure.
+pub fn command(program: &str, arguments: &[&str], variables: &[(&str, &str)]) -> Result<(), Failed> {
     let shown = format!("{program} {}", arguments.join(" "));
-    let status = Command::new(program)
+    let status = child(program)
         .args(arguments)
         .envs(variables.iter().copied())
         .status()
@@ -44,68 +48,44 @@ pub(crate) fn command(program: &str, arguments: &[&str], variables: &[(&str, &st
     if status.success() { Ok(()) } else { Err(Failed(format!("`{shown}` failed: {status}"))) }
 }
 
-pub(crate) fn cargo(arguments: &[&str]) -> Result<(), Failed> {
-    command(&cargo_program(), arguments, &[])
-}
-
-pub(crate) fn cargo_program() -> String {
-    std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned())
-}
-
-/// Cargo's build folder.
-pub(crate) fn target() -> PathBuf {
-    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| PathBuf::from("target"), PathBuf::from)
-}
-
-/// Where the end-to-end tests build their programs in other languages.
-pub(crate) fn clients() -> String {
-    target().join("e2e").display().to_string()
-}
-
-const BUILD_RELEASE: [&str; 4] = ["build", "--release", "--package", "hulse"];
-
-/// The release build, in the time that other steps leave the cores idle. Stopped when dropped; [`release_binary`] does what is left, and
-/// says what is wrong.
-pub(crate) struct HeadStart(Option<Child>);
-
-impl HeadStart {
-    pub(crate) fn begin() -> HeadStart {
-        let mut nice = Command::new("nice");
-        HeadStart(nice.args(["-n", "19", &cargo_program()]).args(BUILD_RELEASE).stderr(Stdio::null()).spawn().ok())
-    }
-}
-
-impl Drop for HeadStart {
-    fn drop(&mut self) {
-        if let Some(build) = &mut self.0 {
-            // It may have ended already.
-            let _ = build.kill().and_then(|()| build.wait());
-        }
-    }
-}
-
-/// Builds the release binary and returns where it is.
-pub(crate) fn release_binary() -> Result<String, Failed> {
-    cargo(&BUILD_RELEASE)?;
-    Ok(target().join("release/hulse").display().to_string())
-}
-
-/// The same code, for tools that name its functions.
-pub(crate) fn release_binary_with_symbols() -> Result<String, Failed> {
-    cargo(&["rustc", "--release", "--package", "hulse", "--bin", "hulse", "--", "-C", "strip=none"])?;
-    Ok(target().join("release/hulse").display().to_string())
-}
-
-/// What a program prints.
-pub(crate) fn output(program: &str, arguments: &[&str]) -> Result<Vec<u8>, Failed> {
+/// Runs a program to its end and returns its standard output. Its standard error is shown only if it fails.
+pub fn output(program: &str, arguments: &[&str]) -> Result<Vec<u8>, Failed> {
     let shown = format!("{program} {}", arguments.join(" "));
-    let done = Command::new(program)
-        .args(arguments)
-        .output()
-        .map_err(|error| Failed(format!("cannot run `{shown}`: {error}")))?;
+    let done =
+        child(program).args(arguments).output().map_err(|error| Failed(format!("cannot run `{shown}`: {error}")))?;
     if done.status.success() {
         Ok(done.stdout)
     } else {
         Err(Failed(format!("`{shown}` failed: {}", String::from_utf8_lossy(&done.stderr))))
+    }
+}
+
+/// Runs cargo to its end.
+pub fn cargo(arguments: &[&str]) -> Result<(), Failed> {
+    command(&cargo_program(), arguments, &[])
+}
+
+/// Returns the cargo that started this program, so that both use the same toolchain.
+pub fn cargo_program() -> String {
+    std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned())
+}
+
+/// Returns cargo's build directory.
+pub fn target() -> PathBuf {
+    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| PathBuf::from("target"), PathBuf::from)
+}
+
+/// Returns the directory in which the end-to-end tests build their Java and Go programs.
+pub fn clients() -> String {
+    target().join("e2e").display().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_child_keeps_the_users_cargo_settings_and_loses_the_package_description() {
+        let script = r#"echo "${CARGO_MANIFEST_DIR-unset} ${CARGO_PKG_NAME-unset} ${PROPTEST_RNG_SEED+kept}""#;
+        assert!(std::env::var_os("CARGO_MANIFEST_DIR").is_some());
+        assert_eq!(super::output("sh", &["-c", script]).unwrap(), b"unset unset kept\n");
     }
 }

@@ -4,10 +4,10 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use pulsar_proto::proto::CompressionType;
 
+use crate::topic;
+
 #[path = "../fuzz/fuzz_targets/compact_anything.rs"]
 mod compact_anything;
-mod topic;
-
 proptest! {
     #![proptest_config(ProptestConfig { cases: 3000, failure_persistence: None, ..ProptestConfig::default() })]
 

@@ -8,9 +8,7 @@ use proptest::prelude::*;
 use pulsar_proto::MessageId;
 use pulsar_proto::proto::{CompressionType, MessageMetadata};
 
-use topic::{Entry, Message, RULES, batch, block, chunk, compact, messages, metadata, sealed, single, view};
-
-mod topic;
+use crate::topic::{Entry, Message, RULES, batch, block, chunk, compact, messages, metadata, sealed, single, view};
 
 #[derive(Debug, Clone)]
 enum Write {

@@ -7,9 +7,7 @@ use prost::Message as _;
 use pulsar_proto::proto::{CompressionType, EncryptionKeys, MessageMetadata};
 use pulsar_proto::{MessageId, PayloadBlock, entry_metadata};
 
-use topic::{Entry, Message, RULES, batch, block, chunk, compact, message, messages, metadata, sealed, single};
-
-mod topic;
+use crate::topic::{Entry, Message, RULES, batch, block, chunk, compact, message, messages, metadata, sealed, single};
 
 const PLAIN: CompressionType = CompressionType::None;
 

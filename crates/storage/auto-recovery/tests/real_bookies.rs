@@ -2,8 +2,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod cluster;
-
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +10,8 @@ use auto_recovery::fragments::places;
 use auto_recovery::worker::{Outcome, Waits};
 use auto_recovery::{Decommission, DecommissionError, RepairError, Repairer, Stats, WorkerConfig};
 use bookkeeper_proto::{BookieId, LedgerId, LedgerState};
-use cluster::{Bookie, Cluster, worker_config};
+
+use crate::cluster::{Bookie, Cluster, worker_config};
 
 /// The cluster with ledgers over bookies 0 to 2, of which one is striped, and a fourth bookie that has none.
 fn filled(cluster: &Cluster) -> Vec<LedgerId> {

@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, ThreadId};
@@ -11,8 +9,9 @@ use std::time::Duration;
 
 use bookie::{Bookie, BookieConfig};
 use bookkeeper_proto::{AddDone, AddSink, BookieError, EntryId, LedgerId};
-use common::{Collected, KEY, add_op, config, entry_bytes};
 use disk::simulated::SimDisk;
+
+use crate::common::{Collected, KEY, add_op, config, entry_bytes};
 
 /// For hangs.
 const PATIENCE: Duration = Duration::from_secs(60);

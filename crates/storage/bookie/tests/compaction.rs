@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::path::Path;
 use std::sync::Arc;
 
@@ -12,9 +10,11 @@ use bookie::{
     Recovered, Stats,
 };
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryBuf, EntryId, LedgerId};
-use common::{add, add_all, add_op, at, compact, config, delete, eager, entry_bytes, fence, read, write_lac};
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode};
+
+use crate::common;
+use crate::common::{add, add_all, add_op, at, compact, config, delete, eager, entry_bytes, fence, read, write_lac};
 
 fn open_with(disk: &SimDisk, config: BookieConfig) -> (BookieCore, Compactor, Recovered) {
     let (core, recovered) = BookieCore::open(config, Arc::new(disk.clone())).unwrap();

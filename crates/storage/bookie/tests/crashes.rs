@@ -3,20 +3,20 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bookie::{BookieConfig, BookieCore, CompactionStatus, Compactor, Priority, Request, SYNC_POINTS};
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryBuf, EntryId, LedgerId, Remedy};
 use bytes::Bytes;
-use common::{Collected, KEY, OTHER_KEY, Process, add_op, at, config, eager, entry_bytes, lac_blob};
 use disk::SyncPoint;
 use disk::simulated::{Fault, SimDisk};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+
+use crate::common;
+use crate::common::{Collected, KEY, OTHER_KEY, Process, add_op, at, config, eager, entry_bytes, lac_blob};
 
 const SEEDS: u64 = 150;
 

@@ -3,16 +3,15 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bookie::{BookieConfig, BookieCore, OpenError, Recovered};
 use bookkeeper_proto::{AddOp, BookieError, EntryId, LedgerId};
-use common::{add, add_all, add_op, at, config, delete, eager, entry_bytes, fence, read, write_lac};
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode, SyncPoint};
+
+use crate::common::{add, add_all, add_op, at, config, delete, eager, entry_bytes, fence, read, write_lac};
 
 const COPY: SyncPoint = SyncPoint("test");
 

@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,9 +9,10 @@ use std::sync::Arc;
 use bookie::inspect::{SegmentFile, segments};
 use bookie::{BookieConfig, BookieCore};
 use bookkeeper_proto::LedgerId;
-use common::{add_all, add_op, at, compact, config, delete, eager, entry_bytes, fence, write_lac};
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode};
+
+use crate::common::{add_all, add_op, at, compact, config, delete, eager, entry_bytes, fence, write_lac};
 
 const FOLDER: &str = "log";
 

@@ -2,16 +2,15 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::path::Path;
 use std::sync::Arc;
 
 use bookie::{BookieConfig, BookieCore, Chore};
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
-use common::{add, add_all, add_op, config, delete, entry_bytes, read};
 use disk::simulated::SimDisk;
 use disk::{Disk, OpenMode};
+
+use crate::common::{add, add_all, add_op, config, delete, entry_bytes, read};
 
 /// Of each ledger. They fill two segments, and a part of a third.
 const ENTRIES: i64 = 40_000;

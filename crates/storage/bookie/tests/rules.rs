@@ -2,18 +2,18 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::sync::Arc;
 
 use bookie::{Bookie, BookieConfig, BookieCore, Priority, Request};
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryBuf, EntryId, LedgerId, Remedy};
-use common::{
+use disk::Disk;
+use disk::simulated::{Fault, Op, SimDisk};
+
+use crate::common;
+use crate::common::{
     Collected, KEY, OTHER_KEY, Process, add, add_all, add_op, ask, config, delete, entry_bytes, fence, lac_blob, read,
     write_lac,
 };
-use disk::Disk;
-use disk::simulated::{Fault, Op, SimDisk};
 
 fn open(disk: &SimDisk) -> BookieCore {
     let (core, recovered) = BookieCore::open(config(), Arc::new(disk.clone())).unwrap();

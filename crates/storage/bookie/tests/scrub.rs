@@ -2,18 +2,17 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use bookie::{BookieConfig, BookieCore, DamagedPart, LogFolder, ScrubFinding, Storage, StorageConfig};
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
-use common::{add_all, add_op, at, compact, config, delete, eager, entry_bytes};
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode, SyncPoint};
 use parking_lot::Mutex;
+
+use crate::common::{add_all, add_op, at, compact, config, delete, eager, entry_bytes};
 
 const SEGMENT: &str = "log/1.seg";
 const SEGMENT_BYTES: u64 = 32 << 10;

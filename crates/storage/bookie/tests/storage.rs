@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,10 +11,12 @@ use bookie::{
 };
 use bookkeeper_proto::{AddDone, AddOp, AddSink, BookieError, EntryId, LedgerId};
 use bytes::Bytes;
-use common::{Collected, KEY, OTHER_KEY, add_op, config, entry_bytes, lac_blob};
 use disk::simulated::{Fault, SimDisk};
 use disk::{Disk, OpenMode};
 use parking_lot::{Condvar, Mutex};
+
+use crate::common;
+use crate::common::{Collected, KEY, OTHER_KEY, add_op, config, entry_bytes, lac_blob};
 
 /// Waits for the ends of adds.
 #[derive(Default)]

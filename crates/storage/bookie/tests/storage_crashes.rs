@@ -3,8 +3,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +10,13 @@ use std::time::Duration;
 use bookie::{LogFolder, OpenStorageError, STORAGE_SYNC_POINTS, Storage, StorageConfig};
 use bookkeeper_proto::{AddDone, AddOp, AddSink, BookieError, EntryBuf, EntryId, LedgerId, Remedy};
 use bytes::Bytes;
-use common::{KEY, add_op, config, entry_bytes};
 use disk::simulated::{Fault, SimDisk};
 use disk::{Disk, SyncPoint};
 use parking_lot::{Condvar, Mutex};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+
+use crate::common::{KEY, add_op, config, entry_bytes};
 
 #[derive(Default)]
 struct Ends {

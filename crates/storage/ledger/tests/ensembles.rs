@@ -2,8 +2,6 @@
 //! any runtime.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
-mod common;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +9,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bookkeeper_proto::ledger_path::ledger_path;
 use bookkeeper_proto::{BookieError, BookieId, EntryId, LedgerId, LedgerMetadata, LedgerState};
-use common::{MemoryBookie, ScriptedStore, Writing, client, run};
 use ledger::{
     BookieAccess, Bookies, FixedBookies, Ledgers, LedgersConfig, NotEnoughBookies, Quorums, Speculation, WriterEvent,
     initialize,
@@ -21,6 +18,8 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
+
+use crate::common::{MemoryBookie, ScriptedStore, Writing, client, run};
 
 struct Cluster {
     store: Arc<ScriptedStore>,

@@ -1,17 +1,16 @@
 //! The client over a scripted bookie and a metadata store in memory, without any runtime.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
-mod common;
-
 use std::sync::Arc;
 
 use bookkeeper_proto::layout::HIERARCHICAL_LAYOUT;
 use bookkeeper_proto::ledger_path::ledger_path;
 use bookkeeper_proto::{BookieError, DigestType, EntryId, LedgerId, LedgerMetadata, LedgerState, Remedy};
 use bytes::Bytes;
-use common::{MemoryBookie, ScriptedStore, Writing, client, run};
 use ledger::{LedgerError, Ledgers, LedgersConfig, Verify, WriterEvent, initialize};
 use metadata::{Expected, MetadataError, MetadataStore};
+
+use crate::common::{MemoryBookie, ScriptedStore, Writing, client, run};
 
 const INSTANCE: &str = "2a43d5ae-0000-4000-8000-000000000001";
 

@@ -1,16 +1,15 @@
 //! A writer and two recoveries of its ledger, interleaved in every way a seed can think of.
 
-mod common;
-
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use bookkeeper_proto::{EntryId, LedgerState};
-use common::{MemoryBookie, ScriptedStore, Writing, client, poll_once, run};
 use ledger::{LedgerHandle, LedgersConfig, Quorums, WriterEvent, initialize};
 use proptest::collection::vec;
 use proptest::prelude::*;
+
+use crate::common::{MemoryBookie, ScriptedStore, Writing, client, poll_once, run};
 
 /// One step of one party.
 #[derive(Clone, Copy, Debug)]

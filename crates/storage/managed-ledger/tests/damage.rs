@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
-mod world;
-
 use bookkeeper_proto::{EntryId, LedgerId};
 use managed_ledger::formats::{ManagedCursorInfo, decode_node};
 use managed_ledger::{
@@ -11,7 +9,8 @@ use managed_ledger::{
     Read, ReadError, ReadLimit,
 };
 use metadata::MetadataStore;
-use world::{NAME, Shell, World, block_on};
+
+use crate::world::{NAME, Shell, World, block_on};
 
 const LIMIT: ReadLimit = ReadLimit { max_entries: 100, max_bytes: 1 << 20 };
 

@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
-mod world;
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -18,7 +16,8 @@ use managed_ledger::{
 use metadata::MetadataStore;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use world::{NAME, Shell, World, block_on};
+
+use crate::world::{NAME, Shell, World, block_on};
 
 fn ack(world: &mut World, ml: &mut ManagedLedger, shell: &mut Shell, id: CursorId, at: Position) {
     let mut out = Effects::new();

@@ -5,8 +5,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
-mod world;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -16,7 +14,8 @@ use managed_ledger::{
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use world::{Shell, World};
+
+use crate::world::{Shell, World};
 
 /// What a client knows about one subscription.
 #[derive(Default, Clone)]

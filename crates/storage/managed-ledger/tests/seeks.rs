@@ -6,8 +6,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
-mod world;
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -16,7 +14,8 @@ use managed_ledger::{
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use world::{Shell, World};
+
+use crate::world::{Shell, World};
 
 const ENTRIES: u64 = 40;
 

@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
-mod world;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +14,8 @@ use managed_ledger::{
 };
 use metadata::MetadataStore;
 use prost::Message;
-use world::{NAME, Shell, World, block_on};
+
+use crate::world::{NAME, Shell, World, block_on};
 
 fn small() -> ManagedLedgerConfig {
     ManagedLedgerConfig { max_entries_per_ledger: 5, min_rollover_time: Duration::ZERO, ..Default::default() }

@@ -1,17 +1,16 @@
 //! Every rule of the trait against every store.
 
-mod common;
-
 use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use common::{block_on, clock, now};
 use disk::simulated::SimDisk;
 use disk::{Disk, RealDisk};
 use metadata::conformance::{RULES, Subject};
 use metadata::{EmbeddedStore, MemoryStore, MetadataStore, Mode};
 use parking_lot::Mutex;
+
+use crate::common::{block_on, clock, now};
 
 struct Memory(Mutex<Arc<MemoryStore>>);
 

@@ -3,18 +3,17 @@
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are tests, too")]
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use common::{block_on, clock, now};
 use disk::simulated::{Fault, Op, SimDisk};
 use metadata::{
     CreateMode, EmbeddedStore, Expected, MemoryStore, MetadataError, MetadataStore, Mode, OpenError, sync_points,
 };
+
+use crate::common::{block_on, clock, now};
 
 /// What the history does, in this order.
 #[derive(Clone, Copy, Debug)]

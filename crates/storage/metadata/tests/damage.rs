@@ -2,20 +2,19 @@
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are tests, too")]
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use common::{clock, now};
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode};
 use metadata::{CreateMode, EmbeddedStore, Expected, MetadataError, MetadataStore, Mode, OpenError, Witness};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+
+use crate::common::{clock, now};
 
 const FILE: &str = "metadata/metadata.db";
 

@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are tests, too")]
 
-mod common;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -11,13 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use common::{block_on, clock, now};
 use disk::simulated::SimDisk;
 use disk::{Disk, OpenMode, RealDisk};
 use metadata::{
     CopyError, CreateMode, EmbeddedStore, Expected, MAX_VALUE_BYTES, MetadataError, MetadataStore, Mode, OpenError,
     SessionState, Witness, sync_points,
 };
+
+use crate::common::{block_on, clock, now};
 
 fn disk(folder: &Path) -> Arc<dyn Disk> {
     Arc::new(RealDisk::open(folder).unwrap())

@@ -10,9 +10,9 @@ use metadata::{
     connect,
 };
 
-use crate::servers::Server;
-use crate::servers::proxy::Weather;
-use crate::{Remote, on_every_server, options, run, until, value};
+use crate::remote::servers::Server;
+use crate::remote::servers::proxy::Weather;
+use crate::remote::{Remote, on_every_server, options, run, until, value};
 
 async fn hears(watch: &mut Watch, path: &str) {
     while watch.next().await.expect("the watch goes on").path() != Some(path) {}
@@ -131,8 +131,8 @@ fn a_watch_misses_nothing_silently() {
 
 #[test]
 fn a_watch_whose_revision_is_compacted_starts_over() {
-    let Some(server) = Server::start(crate::Kind::Etcd) else { return };
-    run(crate::within(async {
+    let Some(server) = Server::start(crate::remote::Kind::Etcd) else { return };
+    run(crate::remote::within(async {
         let remote = Remote::new(&server, "").await;
         let others = connect(&server.address(), &options()).await.unwrap();
         let store = remote.store();

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use metadata::{ConnectOptions, Expected, MAX_VALUE_BYTES, MetadataError, connect};
 
-use crate::servers::{Kind, Server};
-use crate::{on_every_server, options, run, value, within};
+use crate::remote::servers::{Kind, Server};
+use crate::remote::{on_every_server, options, run, value, within};
 
 #[test]
 fn values_beyond_the_servers_limit_are_refused_as_such() {

@@ -6,9 +6,9 @@ use async_trait::async_trait;
 use metadata::conformance::{RULES, Subject};
 use metadata::{Address, MetadataStore, SessionState, connect};
 
-use crate::servers::proxy::Weather;
-use crate::servers::{Kind, Server};
-use crate::{Remote, options, run, within};
+use crate::remote::servers::proxy::Weather;
+use crate::remote::servers::{Kind, Server};
+use crate::remote::{Remote, options, run, within};
 
 #[async_trait]
 impl Subject for Remote {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use metadata::{ConnectOptions, CreateMode, Expected, MetadataError, MetadataStore, SessionState, connect};
 
-use crate::servers::proxy::{Proxy, Weather};
-use crate::servers::{Kind, Server};
-use crate::{Remote, options, run, until, value, within};
+use crate::remote::servers::proxy::{Proxy, Weather};
+use crate::remote::servers::{Kind, Server};
+use crate::remote::{Remote, options, run, until, value, within};
 
 /// One write of each sort, on paths of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

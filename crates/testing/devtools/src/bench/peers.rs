@@ -34,7 +34,7 @@ pub(crate) fn pulsar() -> Result<Server, Failed> {
 
 /// Whether it syncs is a setting of each topic.
 pub(crate) fn kafka() -> Result<Server, Failed> {
-    fetch("xtask/kafka", "kafka")?;
+    fetch("crates/testing/devtools/kafka", "kafka")?;
     let place = Place::new()?;
     let [port, controller, _] = place.ports;
     let settings = format!(

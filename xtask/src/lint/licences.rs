@@ -1,11 +1,11 @@
-//! Every dependency's licence must allow what ours allows.
+//! Checks that the licence of every dependency is compatible with Apache-2.0.
 
-use serde::Deserialize;
+use xtask::run::Failed;
 
-use crate::run::{self, Failed};
+use super::Package;
 
-/// Licences that go with Apache-2.0 in a binary that anybody may redistribute.
-const ALLOWED: [&str; 12] = [
+/// Licences that may be combined with Apache-2.0 in a freely redistributed binary.
+const ALLOWED: [&str; 13] = [
     "Apache-2.0",
     "Apache-2.0 WITH LLVM-exception",
     "MIT",
@@ -14,30 +14,15 @@ const ALLOWED: [&str; 12] = [
     "BSD-2-Clause",
     "BSD-3-Clause",
     "ISC",
+    "NCSA",
     "Zlib",
     "Unlicense",
     "CC0-1.0",
     "Unicode-3.0",
 ];
 
-#[derive(Deserialize)]
-struct Metadata {
-    packages: Vec<Package>,
-}
-
-#[derive(Deserialize)]
-struct Package {
-    name: String,
-    version: String,
-    license: Option<String>,
-}
-
-pub(crate) fn check() -> Result<(), Failed> {
-    let json = run::output(&run::cargo_program(), &["metadata", "--format-version", "1", "--locked"])?;
-    let metadata: Metadata =
-        serde_json::from_slice(&json).map_err(|error| Failed(format!("cannot read cargo's metadata: {error}")))?;
-    let refused: Vec<String> = metadata
-        .packages
+pub(super) fn check(packages: &[Package]) -> Result<(), Failed> {
+    let refused: Vec<String> = packages
         .iter()
         .filter(|package| !package.license.as_deref().is_some_and(allowed))
         .map(|package| {
@@ -45,14 +30,14 @@ pub(crate) fn check() -> Result<(), Failed> {
         })
         .collect();
     if refused.is_empty() {
-        eprintln!("{} packages, all licences allowed", metadata.packages.len());
+        eprintln!("{} packages, all licences allowed", packages.len());
         Ok(())
     } else {
         Err(Failed(format!("licences that are not on the list: {}", refused.join(", "))))
     }
 }
 
-/// Whether an SPDX expression of `OR`, `AND` and parentheses leaves us a choice of allowed licences. `/` is the old way
+/// Whether an SPDX expression of `OR`, `AND` and parentheses can be satisfied with allowed licences. `/` is the old way
 /// of writing `OR`.
 fn allowed(expression: &str) -> bool {
     let expression = expression.replace('/', " OR ");

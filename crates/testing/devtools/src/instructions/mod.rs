@@ -21,7 +21,7 @@ use crate::bench::server::{Folder, Server};
 use crate::bench::{incompressible, now, patiently, wall_clock_ms};
 use crate::run::{self, Failed, block_on, failed};
 
-#[derive(clap::Parser, Default)]
+#[derive(clap::Parser)]
 pub(crate) struct Args {
     /// The server's binary. None: built for release
     #[arg(long, value_name = "PATH")]
@@ -57,7 +57,7 @@ enum Verdict {
     More,
 }
 
-const EXPECTED: &str = "xtask/instructions.json";
+const EXPECTED: &str = "crates/testing/devtools/instructions.json";
 const CASES: [(&str, SubType); 2] = [("exclusive", SubType::Exclusive), ("key_shared", SubType::KeyShared)];
 const SHORT_MESSAGES: u64 = 200;
 const LONG_MESSAGES: u64 = 2200;

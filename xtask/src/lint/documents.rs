@@ -1,13 +1,13 @@
-//! Whether the documents name what is there: files in backticks, and links.
+//! Checks that the files which Markdown documents name, in backticks or in links, exist.
 
 use std::path::Path;
 
-use crate::run::{Failed, output};
+use xtask::run::{Failed, output};
 
-/// Where paths begin that are checked.
+/// Text in backticks is checked as a path if it begins with one of these.
 const FOLDERS: [&str; 5] = ["crates/", "tests/", "xtask/", "docs/", "../"];
 
-pub(crate) fn check() -> Result<(), Failed> {
+pub(super) fn check() -> Result<(), Failed> {
     let listed = output("git", &["ls-files", "*.md"])?;
     let mut missing = Vec::new();
     for document in String::from_utf8_lossy(&listed).lines() {
@@ -20,11 +20,11 @@ pub(crate) fn check() -> Result<(), Failed> {
     }
     match missing.is_empty() {
         true => Ok(()),
-        false => Err(Failed(format!("documents name what is not there:\n{}", missing.join("\n")))),
+        false => Err(Failed(format!("documents name files that do not exist:\n{}", missing.join("\n")))),
     }
 }
 
-/// Paths in backticks that begin with a folder of the project, and links that lead to files.
+/// Returns the paths in backticks that begin with a directory of the project, and the targets of links to files.
 fn paths(text: &str) -> Vec<&str> {
     let named = text.split('`').skip(1).step_by(2).filter(|code| FOLDERS.iter().any(|folder| code.starts_with(folder)));
     let named = named.filter(|code| !code.contains([' ', '*', '…', '<', '{', ':', '\n']));

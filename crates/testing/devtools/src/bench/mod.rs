@@ -200,7 +200,7 @@ fn again_optimised(profile: &str) -> Option<Result<(), Failed>> {
         return None;
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let mut all = vec!["run", "--quiet", "--profile", profile, "--package", "xtask", "--"];
+    let mut all = vec!["run", "--quiet", "--profile", profile, "--package", "devtools", "--"];
     all.extend(arguments.iter().map(String::as_str));
     Some(run::cargo(&all))
 }

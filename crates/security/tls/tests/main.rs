@@ -1,0 +1,3 @@
+//! The integration tests of the `tls` crate. They form one program, so that they are linked once.
+
+mod handshakes;

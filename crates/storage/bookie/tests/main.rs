@@ -1,0 +1,13 @@
+//! The integration tests of the `bookie` crate. They form one program, so that they are linked once.
+
+mod borrowing;
+mod common;
+mod compaction;
+mod crashes;
+mod damage;
+mod inspect;
+mod long_tables;
+mod rules;
+mod scrub;
+mod storage;
+mod storage_crashes;

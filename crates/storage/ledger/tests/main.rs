@@ -1,0 +1,8 @@
+//! The integration tests of the `ledger` crate. They form one program, so that they are linked once.
+
+mod common;
+mod ensembles;
+mod ledgers;
+mod races;
+mod real_bookies;
+mod remote;

@@ -1,0 +1,8 @@
+//! The integration tests of the `metadata` crate. They form one program, so that they are linked once.
+
+mod common;
+mod conformance;
+mod crash;
+mod damage;
+mod embedded;
+mod remote;

@@ -1,0 +1,68 @@
+//! The `cargo xtask` commands that link product crates or large libraries: benchmarks, checkers and packaging.
+//!
+//! `xtask` builds this program and passes the command line on, so that it stays quick to compile itself. No other crate
+//! may depend on this one. Tests are beside the code; `tests/e2e` runs `ledgers`, `schedules` and `package`.
+//!
+//! | to change | start in |
+//! |---|---|
+//! | a benchmark or one of its figures | [`bench`](mod@bench) |
+//! | the number of instructions that a message may take | `instructions.json`; they are counted in [`instructions`] |
+//! | what a BookKeeper client is tested for on a running cluster | [`ledgers`] |
+//! | the guarantees that consumers get under random schedules | [`schedules`] |
+//! | what users install | [`package`], and the files in `packaging/` |
+
+mod bench;
+mod instructions;
+mod ledgers;
+mod package;
+mod run;
+mod schedules;
+
+use std::process::ExitCode;
+
+use clap::Parser;
+
+use crate::run::Failed;
+
+#[derive(Parser)]
+#[command(name = "cargo xtask", bin_name = "cargo xtask")]
+enum Command {
+    /// Run random schedules of consumers, unloads and kills against the real server, until a guarantee is violated
+    Schedules(schedules::Args),
+    /// Measure CPU, disk writes, memory, throughput and latency of Hulse, Pulsar, Kafka and a baseline server
+    Bench(bench::Args),
+    /// Run the baseline server, which only receives, fsyncs and sends; `bench` starts it
+    #[command(hide = true)]
+    Floor(bench::floor::Args),
+    /// Count the instructions per message and compare with the recorded counts; needs valgrind
+    Instructions(instructions::Args),
+    /// Measure latency, throughput, CPU and disk writes of bookies over the BookKeeper protocol
+    BenchBookie(bench::bookie::Args),
+    /// Test Hulse's BookKeeper client against a running cluster of Hulse or Java bookies
+    #[command(subcommand)]
+    Ledgers(ledgers::Command),
+    /// Build a static binary and pack it as an archive, a Debian package and a container image
+    Package(package::Args),
+    /// Measure start-up time, idle memory and the size of the binary
+    Startup(bench::StartupArgs),
+}
+
+fn main() -> ExitCode {
+    let done = match Command::parse() {
+        Command::Schedules(args) => schedules::run(&args),
+        Command::Bench(args) => bench::run(&args),
+        Command::Floor(args) => bench::floor::run(&args).map_err(run::failed),
+        Command::Instructions(args) => instructions::run(&args),
+        Command::BenchBookie(args) => bench::bookie::run(&args),
+        Command::Ledgers(command) => ledgers::run(command),
+        Command::Package(args) => package::run(&args),
+        Command::Startup(args) => bench::startup(&args),
+    };
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(Failed(what)) => {
+            eprintln!("xtask: {what}");
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! The integration tests of the `sim` crate. They form one program, so that they are linked once.
+
+mod brokers;
+mod cluster;
+mod metadata;
+mod node;
+mod transactions;

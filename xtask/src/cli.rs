@@ -1,0 +1,91 @@
+//! The command line of `cargo xtask`: one table of commands, in the groups that its help shows.
+
+use std::fmt::Write;
+
+/// How a command is carried out.
+#[derive(Clone, Copy)]
+pub(crate) enum Action {
+    Test,
+    Lint,
+    EndToEnd,
+    Fuzz,
+    Sim,
+    Order,
+    FirstMessage,
+    /// Runs this script of `tests/e2e` against the release binary. The script parses the options.
+    Script(&'static str),
+    /// Runs a script of `tests/e2e` that takes no options against the release binary.
+    PlainScript(&'static str),
+    /// Passes the command to the `devtools` crate.
+    Devtools,
+}
+
+use Action::{Devtools, PlainScript, Script};
+
+/// A command's name, action and one-line description.
+type Row = (&'static str, Action, &'static str);
+
+#[rustfmt::skip]
+const GROUPS: [(&str, &[Row]); 5] = [
+    ("Everyday", &[
+        ("test", Action::Test, "Run everything that must pass: lints, Rust tests, end-to-end tests, kill -9"),
+        ("lint", Action::Lint, "Check formatting, clippy, crate dependencies, licences, documents and Python"),
+        ("end-to-end", Action::EndToEnd, "Test the server with the official clients: [--release] [FILE[::TEST]...] [pytest options]"),
+    ]),
+    ("Long correctness runs", &[
+        ("fuzz", Action::Fuzz, "Run the fuzz targets of the parsers"),
+        ("sim", Action::Sim, "Simulate clusters of bookies and brokers under faults, one history for each seed"),
+        ("schedules", Devtools, "Run random schedules of consumers, unloads and kills against the real server"),
+        ("crash-test", Script("crash"), "Kill the server with kill -9 under load, repeatedly on the same data"),
+        ("transactions", Script("transactions"), "Test transactions with the Java client, Spring, Flink and Pulsar"),
+        ("million", Script("million"), "Send a million messages through every subscription type and queue size"),
+        ("ledgers", Devtools, "Test Hulse's BookKeeper client against a running cluster"),
+    ]),
+    ("Comparison with Pulsar", &[
+        ("admin-requests", PlainScript("admin_requests"), "Compare the requests of `hulse admin` with those of Pulsar's admin client"),
+        ("admin-verbs", PlainScript("admin_verbs"), "Run every pulsar-admin verb against Hulse and Pulsar; writes docs/verbs.md"),
+        ("dashboards", Script("dashboards"), "List the queries of Grafana dashboards that return data: DIRECTORY..."),
+    ]),
+    ("Benchmarks", &[
+        ("bench", Devtools, "Measure CPU, disk writes, memory, throughput and latency of Hulse, Pulsar and Kafka"),
+        ("bench-bookie", Devtools, "Measure bookies over the BookKeeper protocol"),
+        ("instructions", Devtools, "Count the instructions per message and compare with the recorded counts"),
+        ("startup", Devtools, "Measure start-up time, idle memory and the size of the binary"),
+        ("first-message", Action::FirstMessage, "Measure the time from a release archive to the first message: ARCHIVE"),
+        ("waiting", Script("waiting"), "Measure ten million delayed and a million unacknowledged messages"),
+        ("cliffs", Script("cliffs"), "Check that costs grow no faster than producers, backlogs and acknowledgement holes"),
+        ("crowd", Script("crowd"), "Measure connect time and memory of 10 000 producers and 10 000 consumers"),
+        ("many-topics", Script("many_topics"), "Measure lists and statistics with 100 000 open topics"),
+        ("churn", Script("churn"), "Create and delete many topics, and check that the memory is released"),
+        ("outage", Script("outage"), "Measure add latency while a bookie is killed"),
+        ("replication", Script("replication"), "Measure how fast auto-recovery replicates the data of a killed bookie"),
+    ]),
+    ("Releases", &[
+        ("package", Devtools, "Build the archive, the Debian package and the container image"),
+        ("order", Action::Order, "Regenerate the list of functions that the linker places together"),
+    ]),
+];
+
+impl Action {
+    /// Whether the command passes `--help` on to a program that parses its options.
+    pub(crate) fn has_own_help(self) -> bool {
+        matches!(self, Action::Fuzz | Action::Sim | Script(_) | Devtools)
+    }
+}
+
+/// Returns the action and the description of the command called `name`.
+pub(crate) fn find(name: &str) -> Option<(Action, &'static str)> {
+    GROUPS.iter().flat_map(|(_, rows)| *rows).find(|row| row.0 == name).map(|row| (row.1, row.2))
+}
+
+/// Formats the list of all commands.
+pub(crate) fn help() -> String {
+    let mut text = "Usage: cargo xtask COMMAND [OPTIONS]\n".to_owned();
+    for (group, rows) in GROUPS {
+        let _ = writeln!(text, "\n{group}:");
+        for (name, _, about) in rows {
+            let _ = writeln!(text, "  {name:<16}{about}");
+        }
+    }
+    text + "\n`cargo xtask COMMAND --help` shows the options of a command.\n"
+}

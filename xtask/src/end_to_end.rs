@@ -1,0 +1,74 @@
+//! Runs the end-to-end tests: the real server binary, driven by the official clients under pytest.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use xtask::build;
+use xtask::run::{self, Failed, failed};
+
+use crate::python;
+
+/// The tests mostly wait, so several share a core.
+const WORKERS_PER_CORE: usize = 2;
+
+/// `tests/e2e/hulse.py` divides the ports among at most this many workers.
+const MAX_WORKERS: usize = 8;
+
+/// More failures than this have a common cause, so they get no second try.
+const MAX_RETRIED: usize = 5;
+
+/// Runs `cargo xtask end-to-end`. All `arguments` but `--release` go to pytest.
+pub(crate) fn command(arguments: &[&str]) -> Result<(), Failed> {
+    let (release, arguments): (Vec<&str>, Vec<&str>) = arguments.iter().partition(|argument| **argument == "--release");
+    let server = if release.is_empty() { build::dev_binary("hulse")? } else { build::release_binary()? };
+    pytest(&server, &arguments)
+}
+
+/// Runs all tests against `server`, and then those that failed once more, one at a time.
+///
+/// Returns the tests that passed only the second time. Each of them is flaky, which is a defect to fix.
+pub(crate) fn all_with_second_try(server: &str) -> Result<Vec<String>, Failed> {
+    let cache = run::target().join("e2e-cache");
+    let _ = std::fs::remove_dir_all(&cache);
+    let option = format!("cache_dir={}", std::path::absolute(&cache).map_err(failed)?.display());
+    let Err(first) = pytest(server, &["-o", &option, "--durations", "10"]) else { return Ok(Vec::new()) };
+    let Ok(failures) = std::fs::read(cache.join("v/cache/lastfailed")) else { return Err(first) };
+    let failures: BTreeMap<String, bool> = serde_json::from_slice(&failures).map_err(failed)?;
+    if failures.is_empty() || failures.len() > MAX_RETRIED {
+        return Err(first);
+    }
+    pytest(server, &["-o", &option, "-n", "0", "--last-failed", "--last-failed-no-failures", "none"])?;
+    Ok(failures.into_keys().collect())
+}
+
+fn pytest(server: &str, arguments: &[&str]) -> Result<(), Failed> {
+    let workers = (crate::cores() * WORKERS_PER_CORE).min(MAX_WORKERS).to_string();
+    // The summary names failed tests, and skipped ones with their reason.
+    let options = ["-m", "pytest", "-q", "-rfEs", "-n", &workers, "--dist", "worksteal"];
+    let arguments: Vec<String> = arguments.iter().map(|argument| with_test_directory(argument)).collect();
+    // Without a path among the arguments, `pytest.ini` selects all of `tests/e2e`.
+    python::run(server, &options.into_iter().chain(arguments.iter().map(String::as_str)).collect::<Vec<_>>())
+}
+
+/// Completes `test_rest.py` or `test_rest.py::name` to a path from the root of the workspace.
+fn with_test_directory(argument: &str) -> String {
+    let file = argument.split("::").next().unwrap_or(argument);
+    let is_bare_file_name = file.ends_with(".py") && !file.starts_with('-') && Path::new(file).iter().count() == 1;
+    if is_bare_file_name { format!("tests/e2e/{argument}") } else { argument.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn bare_file_names_are_looked_up_in_the_test_directory() {
+        for (given, expected) in [
+            ("test_rest.py", "tests/e2e/test_rest.py"),
+            ("test_rest.py::test_a[b/c]", "tests/e2e/test_rest.py::test_a[b/c]"),
+            ("tests/e2e/test_rest.py", "tests/e2e/test_rest.py"),
+            ("--ignore=test_rest.py", "--ignore=test_rest.py"),
+            ("-k", "-k"),
+        ] {
+            assert_eq!(super::with_test_directory(given), expected);
+        }
+    }
+}

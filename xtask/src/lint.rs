@@ -1,0 +1,65 @@
+//! The static checks of `cargo xtask lint`, quickest first.
+
+mod crates;
+mod documents;
+mod licences;
+mod python;
+
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use xtask::run::{self, Failed, cargo};
+
+use crate::steps::Steps;
+
+/// Runs the checks and stops at the first that fails.
+pub(crate) fn run(steps: &mut Steps) -> Result<(), Failed> {
+    steps.run("format", || cargo(&["fmt", "--all", "--check"]))?;
+    steps.run("crates and licences", || {
+        let packages = packages()?;
+        crates::check(&packages)?;
+        licences::check(&packages)
+    })?;
+    steps.run("documents", documents::check)?;
+    steps.run("ruff and mypy", python::check)?;
+    steps.run("clippy", || cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))
+}
+
+/// A crate of the workspace or a library, as `cargo metadata` describes it.
+#[derive(Deserialize)]
+struct Package {
+    name: String,
+    version: String,
+    license: Option<String>,
+    /// The registry that it comes from, or `None` for a crate of the workspace.
+    source: Option<String>,
+    manifest_path: PathBuf,
+    dependencies: Vec<Dependency>,
+    targets: Vec<Target>,
+}
+
+#[derive(Deserialize)]
+struct Dependency {
+    name: String,
+    /// `dev` or `build`, or `None` for a normal dependency.
+    kind: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Target {
+    kind: Vec<String>,
+    src_path: PathBuf,
+    doctest: bool,
+}
+
+fn packages() -> Result<Vec<Package>, Failed> {
+    #[derive(Deserialize)]
+    struct Metadata {
+        packages: Vec<Package>,
+    }
+    let json =
+        run::output(&run::cargo_program(), &["metadata", "--format-version", "1", "--locked", "--all-features"])?;
+    let metadata: Metadata =
+        serde_json::from_slice(&json).map_err(|error| Failed(format!("cannot read cargo's metadata: {error}")))?;
+    Ok(metadata.packages)
+}

@@ -1,0 +1,266 @@
+//! Checks the rules about crates that Cargo cannot express: which may depend on which, and what each must contain.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use xtask::run::{self, Failed};
+
+use super::Package;
+
+/// The crates from the bottom up, each with the crates of this workspace that it may depend on. Dev-dependencies are
+/// not restricted.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
+    ("tls", &[]),
+    ("allocator", &[]),
+    ("disk", &[]),
+    ("checksum", &[]),
+    ("small-collections", &[]),
+    ("connection-limit", &[]),
+    ("rate-limit", &[]),
+    ("http-server", &["tls", "connection-limit", "rate-limit"]),
+    ("pulsar-proto", &["checksum"]),
+    ("http-client", &["tls"]),
+    ("authentication", &["tls", "http-client"]),
+    ("java-properties", &[]),
+    ("client", &["tls", "pulsar-proto", "http-client", "java-properties"]),
+    ("cli-tools", &["pulsar-proto", "authentication", "client"]),
+    ("admin-cli", &["tls", "pulsar-proto", "http-client", "client", "cli-tools"]),
+    ("bookkeeper-proto", &["checksum"]),
+    ("metadata", &["tls", "disk", "java-properties"]),
+    ("bookie", &["disk", "bookkeeper-proto"]),
+    ("bookie-server", &["tls", "disk", "http-server", "bookkeeper-proto", "metadata", "bookie"]),
+    ("ledger", &["tls", "bookkeeper-proto", "metadata"]),
+    ("auto-recovery", &["bookkeeper-proto", "metadata", "ledger"]),
+    ("bookie-shell", &["disk", "bookkeeper-proto", "metadata", "bookie", "ledger", "auto-recovery"]),
+    ("managed-ledger", &["small-collections", "pulsar-proto", "bookkeeper-proto", "metadata", "ledger"]),
+    ("policies", &["pulsar-proto"]),
+    ("authorization", &["pulsar-proto", "policies"]),
+    ("compaction", &["pulsar-proto"]),
+    ("delayed-delivery", &["bookkeeper-proto", "managed-ledger"]),
+    ("transactions", &["pulsar-proto"]),
+    ("broker-types", &["pulsar-proto", "policies", "authorization", "rate-limit"]),
+    ("tenancy", &["pulsar-proto", "metadata", "managed-ledger", "policies", "rate-limit", "broker-types"]),
+    ("packages", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger", "broker-types", "tenancy"]),
+    ("schemas", &["bookkeeper-proto", "metadata", "ledger", "broker-types", "tenancy"]),
+    (
+        "topics",
+        &[
+            "small-collections",
+            "pulsar-proto",
+            "bookkeeper-proto",
+            "ledger",
+            "managed-ledger",
+            "policies",
+            "compaction",
+            "delayed-delivery",
+            "transactions",
+            "rate-limit",
+            "broker-types",
+        ],
+    ),
+    (
+        "broker",
+        &[
+            "pulsar-proto",
+            "client",
+            "metadata",
+            "ledger",
+            "managed-ledger",
+            "policies",
+            "authorization",
+            "transactions",
+            "rate-limit",
+            "broker-types",
+            "packages",
+            "schemas",
+            "topics",
+            "tenancy",
+        ],
+    ),
+    (
+        "pulsar-listener",
+        &["tls", "connection-limit", "pulsar-proto", "authentication", "authorization", "rate-limit", "broker"],
+    ),
+    ("websocket", &["pulsar-proto", "client", "rate-limit", "broker-types"]),
+    (
+        "admin",
+        &["http-server", "pulsar-proto", "http-client", "authentication", "authorization", "broker", "websocket"],
+    ),
+    (
+        "proxy",
+        &[
+            "tls",
+            "connection-limit",
+            "rate-limit",
+            "http-server",
+            "pulsar-proto",
+            "authentication",
+            "client",
+            "metadata",
+        ],
+    ),
+    (
+        "hulse-config",
+        &[
+            "admin",
+            "authentication",
+            "authorization",
+            "bookie",
+            "bookkeeper-proto",
+            "broker",
+            "client",
+            "java-properties",
+            "managed-ledger",
+            "proxy",
+            "pulsar-listener",
+            "rate-limit",
+        ],
+    ),
+    ("memory-bookie", &["bookkeeper-proto", "ledger"]),
+    ("unified-features", &[]),
+    ("xtask", &[]),
+];
+
+/// These crates assemble the others. They may depend on any crate, and no crate may depend on them.
+const TOP_LEVEL: [&str; 4] = ["hulse", "sim", "devtools", "fuzz"];
+
+/// Markers of unfinished work. They are assembled from parts so that this list does not match itself.
+const UNFINISHED: [&str; 4] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("todo", "!(")];
+
+/// Every state machine has this method.
+const STATE_MACHINE: &str = "fn on_event(";
+
+const UNIFIED_FEATURES: &str = "unified-features";
+
+/// Checks the crates of the workspace among `packages`.
+pub(super) fn check(packages: &[Package]) -> Result<(), Failed> {
+    let members: Vec<&Package> = packages.iter().filter(|package| package.source.is_none()).collect();
+    let mut problems = Vec::new();
+    for package in &members {
+        let name = package.name.as_str();
+        let is_member = |name: &&str| members.iter().any(|member| member.name == *name);
+        let normal = package.dependencies.iter().filter(|dependency| dependency.kind.is_none());
+        problems.extend(wrong_dependencies(name, normal.map(|dependency| &*dependency.name).filter(is_member)));
+        if name != UNIFIED_FEATURES && !package.dependencies.iter().any(|other| other.name == UNIFIED_FEATURES) {
+            problems.push(format!("{name}: add `{UNIFIED_FEATURES}` to its dev-dependencies"));
+        }
+        if package.targets.iter().any(|target| target.doctest) {
+            problems.push(format!("{name}: set `doctest = false`, and write examples as tests"));
+        }
+        let directory = package.manifest_path.parent().unwrap_or(Path::new("."));
+        let tests = package.targets.iter().filter(|target| target.kind == ["test"]);
+        problems.extend(unused_test_files(directory, &tests.map(|target| &*target.src_path).collect::<Vec<_>>()));
+        for file in files_in(&directory.join("src")) {
+            problems.extend(source_problems(name, &file, &fs::read_to_string(&file).unwrap_or_default()));
+        }
+    }
+    problems.extend(missing_unified_features()?);
+    if problems.is_empty() { Ok(()) } else { Err(Failed(problems.join("\n"))) }
+}
+
+fn wrong_dependencies<'a>(name: &str, dependencies: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let allowed = ALLOWED_DEPENDENCIES.iter().find(|(listed, _)| *listed == name).map(|(_, allowed)| *allowed);
+    if allowed.is_none() && !TOP_LEVEL.contains(&name) {
+        return vec![format!("{name}: add it to the list of crates in {}", file!())];
+    }
+    let is_allowed = |other: &&str| allowed.map_or(!TOP_LEVEL.contains(other), |allowed| allowed.contains(other));
+    let refuse = |other| format!("{name} must not depend on {other}: see the list in {}", file!());
+    dependencies.filter(|other| !is_allowed(other)).map(refuse).collect()
+}
+
+/// A crate has at most one integration-test program. A file beside its root that it does not declare would never run.
+fn unused_test_files(directory: &Path, programs: &[&Path]) -> Vec<String> {
+    let root = match programs {
+        [] => String::new(),
+        [root] => fs::read_to_string(root).unwrap_or_default(),
+        _ => return vec![format!("{}: join the integration tests into one program", directory.display())],
+    };
+    let tests = directory.join("tests");
+    let beside_root = programs.first().and_then(|root| root.parent()).unwrap_or(&tests);
+    let is_undeclared = |file: &PathBuf| {
+        let declaration = format!("mod {};", file.file_stem().unwrap_or_default().display());
+        let is_module = file.parent().is_some_and(|parent| parent == tests || parent == beside_root);
+        is_module && is_rust(file) && !programs.contains(&file.as_path()) && !root.contains(&declaration)
+    };
+    let undeclared = files_in(&tests).into_iter().filter(is_undeclared);
+    undeclared.map(|file| format!("{}: no test program declares this module", file.display())).collect()
+}
+
+fn source_problems(name: &str, file: &Path, text: &str) -> Vec<String> {
+    let mut problems = Vec::new();
+    if (file.ends_with("src/lib.rs") || file.ends_with("src/main.rs")) && !text.starts_with("//!") {
+        problems.push(format!("{}: begin with a `//!` comment that says what the crate contains", file.display()));
+    }
+    for (number, line) in (1..).zip(text.lines()) {
+        if let Some(marker) = UNFINISHED.iter().find(|marker| line.contains(**marker)) {
+            problems.push(format!("{}:{number}: left-over `{marker}`", file.display()));
+        }
+        if name == "sim" && line.contains(STATE_MACHINE) {
+            problems.push(format!("{}:{number}: the simulator must run the product's state machines", file.display()));
+        }
+    }
+    problems
+}
+
+/// Compares the libraries and features of the whole workspace with those that `unified-features` selects by itself.
+fn missing_unified_features() -> Result<Vec<String>, Failed> {
+    let libraries = |selection: &str| -> Result<BTreeSet<String>, Failed> {
+        let tree = ["tree", selection, "--edges", "normal,build,dev", "--prefix", "none", "--format", "{p} [{f}]"];
+        let listed = String::from_utf8_lossy(&run::output(&run::cargo_program(), &tree)?).into_owned();
+        // Only the crates of the workspace are listed with a path.
+        let libraries = listed.lines().filter(|line| !line.is_empty() && !line.contains(" (/"));
+        Ok(libraries.map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
+    };
+    let (all, unified) = (libraries("--workspace")?, libraries(&format!("--package={UNIFIED_FEATURES}"))?);
+    Ok(all.difference(&unified).map(|library| format!("the crate {UNIFIED_FEATURES} lacks {library}")).collect())
+}
+
+fn is_rust(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "rs")
+}
+
+/// Lists the files in `directory` and below it. A missing directory has none.
+fn files_in(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dependencies_point_down_only() {
+        for (name, dependency, problems) in [
+            ("broker", "topics", 0),
+            ("tenancy", "topics", 1),
+            ("broker-types", "metadata", 1),
+            ("hulse", "broker", 0),
+            ("sim", "hulse", 1),
+            ("unlisted", "disk", 1),
+        ] {
+            assert_eq!(wrong_dependencies(name, [dependency].into_iter()).len(), problems, "{name} on {dependency}");
+        }
+    }
+
+    #[test]
+    fn the_list_has_no_cycles() {
+        for (at, (name, allowed)) in ALLOWED_DEPENDENCIES.iter().enumerate() {
+            let below: Vec<&str> = ALLOWED_DEPENDENCIES[..at].iter().map(|(name, _)| *name).collect();
+            assert!(allowed.iter().all(|other| below.contains(other)), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_test_file_that_no_program_declares_is_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        let tests = directory.path().join("tests");
+        fs::create_dir(&tests).unwrap();
+        for (file, text) in [("main.rs", "mod known;"), ("known.rs", ""), ("forgotten.rs", ""), ("data.json", "")] {
+            fs::write(tests.join(file), text).unwrap();
+        }
+        let expected = format!("{}: no test program declares this module", tests.join("forgotten.rs").display());
+        assert_eq!(unused_test_files(directory.path(), &[&tests.join("main.rs")]), [expected]);
+    }
+}

@@ -1,0 +1,35 @@
+//! Runs the Python tests and scripts in `tests/e2e`, in a virtual environment under the build directory.
+
+use xtask::build;
+use xtask::run::{self, Failed};
+
+/// What the end-to-end tests need: the official client, the test runner, and its plug-in for parallel workers.
+const TEST_PACKAGES: [&str; 3] = ["pulsar-client==3.13.0", "pytest==8.4.2", "pytest-xdist==3.8.0"];
+
+/// Runs Python with `arguments` against the server binary at `server`.
+pub(crate) fn run(server: &str, arguments: &[&str]) -> Result<(), Failed> {
+    let python = interpreter_with(&TEST_PACKAGES)?;
+    let devtools = build::dev_binary("devtools")?;
+    let variables = [("HULSE_BIN", server), ("HULSE_XTASK", &devtools), ("HULSE_E2E_BUILD", &run::clients())];
+    run::command(&python, arguments, &variables)
+}
+
+/// Runs `tests/e2e/<name>.py` against the release binary.
+pub(crate) fn script(name: &str, arguments: &[&str]) -> Result<(), Failed> {
+    run(&build::release_binary()?, &[&[&*format!("tests/e2e/{name}.py")], arguments].concat())
+}
+
+/// Returns the interpreter of a virtual environment with these pinned `packages`, and creates it if it is missing.
+pub(crate) fn interpreter_with(packages: &[&str]) -> Result<String, Failed> {
+    let directory = run::target().join(format!("venv-{}", packages.join("-").replace("==", "-")));
+    let python = directory.join("bin/python").display().to_string();
+    let complete = directory.join("complete");
+    if !complete.exists() {
+        run::command("python3", &["-m", "venv", "--clear", &directory.display().to_string()], &[])?;
+        let install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"];
+        run::command(&python, &[&install, packages].concat(), &[])?;
+        std::fs::write(&complete, "")
+            .map_err(|error| Failed(format!("cannot write {}: {error}", complete.display())))?;
+    }
+    Ok(python)
+}
