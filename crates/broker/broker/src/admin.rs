@@ -1,4 +1,4 @@
-//! What the admin doors ask of a broker: tenants, namespaces, topics and their numbers.
+//! Admin operations of a broker: clusters, tenants, namespaces, topics and their statistics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use topics::{PropertyChanges, TopicRequest};
 use crate::neighbours::{Errand, asked_at};
 use crate::serving::{Broker, Creation};
 
-/// Which topics a list holds.
+/// Selects which topics a list includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicsMode {
     Persistent,
@@ -37,12 +37,13 @@ impl Broker {
         self.inner().tenancy.cluster(cluster).await
     }
 
-    /// `AlreadyExists` when there is one of that name.
+    /// Fails with `AlreadyExists` if a cluster of that name exists.
     pub async fn create_cluster(&self, cluster: &str, data: ClusterData) -> Result<(), BrokerError> {
         self.inner().tenancy.create_cluster(cluster, &data).await
     }
 
-    /// Reads, changes and writes (again when somebody else was faster). `NotFound`.
+    /// Updates a cluster by read-modify-write, retrying on a version conflict. Fails with `NotFound` if it does not
+    /// exist.
     pub async fn update_cluster(
         &self,
         cluster: &str,
@@ -51,7 +52,8 @@ impl Broker {
         self.inner().tenancy.update_cluster(cluster, change).await
     }
 
-    /// `NotFound`; `PreconditionFailed` while namespaces of the old form name it.
+    /// Fails with `NotFound`, or with `PreconditionFailed` while the cluster has isolation policies or namespaces with
+    /// legacy names (`tenant/cluster/namespace`).
     pub async fn delete_cluster(&self, cluster: &str) -> Result<(), BrokerError> {
         self.inner().tenancy.delete_cluster(cluster).await
     }
@@ -64,22 +66,22 @@ impl Broker {
         self.inner().tenancy.resource_group(group).await
     }
 
-    /// Creates it, or changes what is given of it.
+    /// Creates a resource group, or updates the fields that are set in `given`.
     pub async fn set_resource_group(&self, group: &str, given: ResourceGroup) -> Result<(), BrokerError> {
         self.inner().tenancy.set_resource_group(group, given).await
     }
 
-    /// `NotFound`; `PreconditionFailed` while a namespace is in it.
+    /// Fails with `NotFound`, or with `PreconditionFailed` while a namespace belongs to the group.
     pub async fn delete_resource_group(&self, group: &str) -> Result<(), BrokerError> {
         self.inner().tenancy.delete_resource_group(group).await
     }
 
-    /// The one that holds for a bundle, or (`None`) for all without their own.
+    /// Returns the effective quota of a bundle, or the default quota if `bundle` is `None`.
     pub async fn resource_quota(&self, bundle: Option<&Bundle>) -> Result<ResourceQuota, BrokerError> {
         self.inner().tenancy.resource_quota(bundle).await
     }
 
-    /// Without a quota it is removed.
+    /// Stores the quota of a bundle, or the default quota if `bundle` is `None`. A `quota` of `None` removes it.
     pub async fn set_resource_quota(
         &self,
         bundle: Option<&Bundle>,
@@ -96,44 +98,49 @@ impl Broker {
         self.inner().tenancy.tenant(tenant).await
     }
 
-    /// `AlreadyExists`; `TooManyRequests` beyond `maxTenants`; `InvalidArgument` for a bad name, no clusters or an unknown
-    /// one.
+    /// Fails with `AlreadyExists`, with `TooManyRequests` beyond `maxTenants`, or with `InvalidArgument` for an invalid
+    /// name or a list of clusters that is empty or names an unknown one.
     pub async fn create_tenant(&self, tenant: &str, info: TenantInfo) -> Result<(), BrokerError> {
         self.inner().tenancy.create_tenant(tenant, &info).await
     }
 
+    /// Replaces an existing tenant. Fails with `NotFound`, or with `InvalidArgument` like [`Self::create_tenant`].
     pub async fn update_tenant(&self, tenant: &str, info: TenantInfo) -> Result<(), BrokerError> {
         self.inner().tenancy.update_tenant(tenant, &info).await
     }
 
-    /// `NotFound`; `PreconditionFailed` while it has namespaces.
+    /// Fails with `NotFound`, or with `PreconditionFailed` while the tenant has namespaces.
     pub async fn delete_tenant(&self, tenant: &str) -> Result<(), BrokerError> {
         self.inner().tenancy.delete_tenant(tenant).await
     }
 
-    /// Names as `tenant/namespace`; `NotFound` without the tenant.
+    /// Lists a tenant's namespaces as `tenant/namespace`. Fails with `NotFound` if the tenant does not exist.
     pub async fn namespaces(&self, tenant: &str) -> Result<Vec<String>, BrokerError> {
         self.inner().tenancy.namespaces(tenant).await
     }
 
-    /// With the bundles that it has in this cluster.
+    /// Returns a namespace's policies, with the bundles that it has in this cluster.
     pub async fn namespace(&self, namespace: &NamespaceName) -> Result<Option<Policies>, BrokerError> {
         let known = self.inner().tenancy.namespace(namespace).await?;
         Ok(known.map(|known| Policies { bundles: Some(known.bundles.data()), ..known.policies.clone() }))
     }
 
-    /// `NotFound` unless the namespace is there and not being deleted. A deletion that begins later finds what was stored before this call.
+    /// Fails with `NotFound` unless the namespace exists and is not being deleted. A deletion that starts later finds
+    /// everything that was stored before this call.
     pub async fn check_namespace_stays(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
         self.inner().tenancy.check_staying(namespace).await
     }
 
-    /// `None`: they are switched off.
+    /// Returns the package store, or `None` if package management is disabled.
     pub fn packages(&self) -> Option<&Packages> {
         self.config().packages.then_some(&self.inner().packages)
     }
 
-    /// `NotFound` without the tenant; `AlreadyExists`; `TooManyRequests` beyond `maxNamespacesPerTenant`; `InvalidArgument`
-    /// for bundles that do not cover everything. `None`: default policies.
+    /// Creates a namespace, with default policies if `policies` is `None`.
+    ///
+    /// # Errors
+    /// `NotFound` if the tenant does not exist; `AlreadyExists`; `TooManyRequests` beyond `maxNamespacesPerTenant`;
+    /// `InvalidArgument` for bundles that do not cover the whole hash range.
     pub async fn create_namespace(
         &self,
         namespace: &NamespaceName,
@@ -142,7 +149,8 @@ impl Broker {
         self.inner().tenancy.create_namespace(namespace, policies).await
     }
 
-    /// Reads, changes and writes policies (again when somebody else was faster). `NotFound`, or the refusal of `change`.
+    /// Updates the policies by read-modify-write, retrying on a version conflict. Fails with `NotFound` or the error of
+    /// `change`.
     pub async fn update_namespace<E: From<BrokerError>>(
         &self,
         namespace: &NamespaceName,
@@ -151,7 +159,8 @@ impl Broker {
         self.inner().tenancy.update_namespace(namespace, change).await
     }
 
-    /// Full names, partitions one by one, sorted; non-persistent ones while they are open. `NotFound` without the namespace.
+    /// Lists the full names of a namespace's topics, sorted, with each partition as its own topic. Non-persistent
+    /// topics are listed while they are open. Fails with `NotFound` if the namespace does not exist.
     pub async fn topics(
         &self,
         namespace: &NamespaceName,
@@ -170,7 +179,8 @@ impl Broker {
         if mode != TopicsMode::Persistent {
             topics.extend(self.passing_topics(namespace).await);
         }
-        // What is done to all topics of a namespace must not be done to logs of transactions, unless it is their deletion.
+        // Operations on all topics of a namespace must skip the transaction logs, except when the namespace is being
+        // deleted.
         topics.retain(|topic| known.policies.deleted || !is_pending_ack_log(topic) && !is_coordinator_log(topic));
         let shown = topics.iter().filter(|topic| include_system_topics || !is_system(topic));
         let mut names: Vec<String> = shown.map(ToString::to_string).collect();
@@ -178,7 +188,7 @@ impl Broker {
         Ok(names)
     }
 
-    /// Full base names, sorted.
+    /// Lists the full base names of a namespace's partitioned topics, sorted.
     pub async fn partitioned_topics(
         &self,
         domain: Domain,
@@ -190,19 +200,20 @@ impl Broker {
         Ok(names)
     }
 
-    /// What would be in force for a topic without any policies of its own.
+    /// Returns the policies that would be in effect for a topic if it had no topic-level policies.
     pub async fn inherited_policies(&self, topic: &TopicName) -> Result<Effective, BrokerError> {
         let policies = self.namespace_of(topic).await?.in_force(&self.settings().policies());
         Ok(if is_system(topic) { policies.of_system_topic() } else { policies })
     }
 
-    /// Whether there is a topic of that name: partitioned, or with something stored.
+    /// Returns whether a topic of that name exists: partitioned, stored or open.
     pub async fn topic_exists(&self, topic: &TopicName) -> Result<bool, BrokerError> {
         let tenancy = &self.inner().tenancy;
         Ok(tenancy.partitioned(topic).await?.is_some() || self.is_stored_or_open(topic).await?)
     }
 
-    /// `AlreadyExists` when there is any topic of that name; `TopicNotFound` without the namespace.
+    /// Creates a non-partitioned topic. Fails with `AlreadyExists` if any topic has that name, or with `TopicNotFound`
+    /// if the namespace does not exist.
     pub async fn create_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         self.growing_namespace_of(topic).await?;
         self.check_free(topic).await?;
@@ -216,7 +227,8 @@ impl Broker {
         Ok(())
     }
 
-    /// What users noted down about the topic. `TopicNotFound`; `NotAllowed` for a non-persistent one.
+    /// Returns the user-defined properties of a topic. Fails with `TopicNotFound`, or with `NotAllowed` for a
+    /// non-persistent topic.
     pub async fn topic_properties(&self, topic: &TopicName) -> Result<BTreeMap<String, String>, BrokerError> {
         if let Some(metadata) = self.partitioned_metadata(topic).await? {
             return Ok(metadata.properties.unwrap_or_default());
@@ -224,7 +236,8 @@ impl Broker {
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Properties { reply }).await
     }
 
-    /// Sets some of them, or removes those without a value. Durable on return. Errors as [`Self::topic_properties`].
+    /// Sets topic properties, and removes those given without a value. The change is durable on return. Fails like
+    /// [`Self::topic_properties`].
     pub async fn change_topic_properties(
         &self,
         topic: &TopicName,
@@ -246,11 +259,13 @@ impl Broker {
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::ChangeProperties { changes, reply }).await
     }
 
-    /// `TopicNotFound`; `PreconditionFailed` with producers or consumers unless `force`.
+    /// Fails with `TopicNotFound`, or with `PreconditionFailed` if the topic has producers or consumers and `force` is
+    /// not set.
     pub async fn delete_topic(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
         let deleted = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Delete { force, reply }).await;
         self.or_there(topic, deleted, || Errand::Delete { force }).await?;
-        // The partitions of a topic share one schema and their policies, which go with the last of them.
+        // The partitions of a topic share one schema and one set of policies, which are deleted after the last
+        // partition.
         if !topic.is_partition() {
             self.delete_schema(topic, true).await?;
             self.drop_topic_policies(topic).await;
@@ -258,12 +273,12 @@ impl Broker {
         Ok(())
     }
 
-    /// Loads the topic if need be; `TopicNotFound`.
+    /// Returns a topic's statistics, loading the topic if necessary. Fails with `TopicNotFound`.
     pub async fn topic_stats(&self, topic: &TopicName) -> Result<TopicStats, BrokerError> {
         self.topic_stats_with(topic, StatsDetail::default()).await
     }
 
-    /// The same with more or less of it.
+    /// Like [`Self::topic_stats`], with a choice of how much detail to include.
     pub async fn topic_stats_with(&self, topic: &TopicName, detail: StatsDetail) -> Result<TopicStats, BrokerError> {
         let ask = |reply| TopicRequest::Stats { detail, reply };
         let here = self.ask_topic(topic, Creation::Never, ask).await.map(|stats| *stats);
@@ -281,7 +296,8 @@ impl Broker {
         Ok(stats)
     }
 
-    /// Of the first message that the subscription has not acknowledged, in unix milliseconds; 0 when there is none any more.
+    /// Returns the publish time of the subscription's first unacknowledged message in Unix milliseconds, or 0 if there
+    /// is none any more.
     async fn first_publish_time(&self, topic: &TopicName, subscription: &str) -> Result<u64, BrokerError> {
         match self.peek(topic, subscription, 1).await {
             Ok(first) => {
@@ -292,12 +308,14 @@ impl Broker {
         }
     }
 
+    /// Returns the state of a topic's ledgers and cursors, asking the owning broker if necessary.
     pub async fn topic_internal_stats(&self, topic: &TopicName) -> Result<TopicInternalStats, BrokerError> {
         let here = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::InternalStats { reply }).await;
         self.or_there(topic, here.map(|stats| *stats), || Errand::InternalStats).await
     }
 
-    /// Adds to each ledger where it lies, unless it was deleted meanwhile.
+    /// Adds each ledger's metadata (the bookies that store it) to `stats`. Ledgers that were deleted in the meantime
+    /// get none.
     pub async fn add_ledger_metadata(&self, stats: &mut TopicInternalStats) -> Result<(), BrokerError> {
         for ledger in &mut stats.ledgers {
             let found = self.inner().ledgers.metadata(Position::new(ledger.ledger_id, 0).ledger).await;
@@ -308,7 +326,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Gives all bundles of a namespace back: their topics are closed, and open again where their clients come to. `NotFound`.
+    /// Unloads all bundles of a namespace. Their topics are closed, and reopen on whichever broker their clients reach.
+    /// Fails with `NotFound`.
     pub async fn unload_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
         let known = self.known_namespace(namespace).await?;
         let ownership = &self.inner().ownership;
@@ -324,22 +343,23 @@ impl Broker {
         Ok(())
     }
 
-    /// The same for one bundle, written `0xlow_0xhigh`. `InvalidArgument` for a range that is no bundle; `ServiceNotReady` for one
-    /// that another broker has.
+    /// Unloads one bundle, given as `0xlow_0xhigh`. Fails with `InvalidArgument` if the range is not a bundle, or with
+    /// `ServiceNotReady` if another broker owns it.
     pub async fn unload_bundle(&self, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError> {
         let bundle = self.own_bundle(namespace, range).await?;
         self.give_back(&bundle).await;
         Ok(())
     }
 
-    /// A bundle by its range. `NotFound` without the namespace; `InvalidArgument` for a range that is no bundle.
+    /// Finds a bundle by its range. Fails with `NotFound` if the namespace does not exist, or with `InvalidArgument` if
+    /// the range is not a bundle.
     pub async fn bundle(&self, namespace: &NamespaceName, range: &str) -> Result<Bundle, BrokerError> {
         let found = self.known_namespace(namespace).await?.bundles.named(namespace.as_str(), range);
         found
             .ok_or_else(|| BrokerError::new(BrokerErrorKind::InvalidArgument, format!("Invalid bundle range: {range}")))
     }
 
-    /// The same, unless another broker has it.
+    /// Like [`Self::bundle`], but fails if another broker owns the bundle.
     pub(crate) async fn own_bundle(&self, namespace: &NamespaceName, range: &str) -> Result<Bundle, BrokerError> {
         let bundle = self.bundle(namespace, range).await?;
         match self.inner().ownership.other_owner(&bundle).await? {
@@ -358,52 +378,55 @@ impl Broker {
         }
     }
 
-    /// The range of hashes that a topic's bundle holds, as `0xlow_0xhigh`. `TopicNotFound` without the namespace.
+    /// Returns the hash range of a topic's bundle as `0xlow_0xhigh`. Fails with `TopicNotFound` if the namespace does
+    /// not exist.
     pub async fn bundle_of(&self, topic: &TopicName) -> Result<String, BrokerError> {
         let namespace = self.namespace_of(topic).await?;
         Ok(namespace.bundles.of(topic.namespace_str(), topic.bundle_hash()).range())
     }
 
-    /// The bundles this broker owns now, as `tenant/namespace/0xlow_0xhigh`, sorted.
+    /// Returns the bundles that this broker owns now, as `tenant/namespace/0xlow_0xhigh`, sorted.
     pub fn owned_bundles(&self) -> Vec<String> {
         self.inner().ownership.owned_bundles()
     }
 
-    /// Brokers that are registered, as `host:port` of their admin REST.
+    /// Lists the registered brokers as the `host:port` of their admin REST API.
     pub async fn brokers(&self) -> Result<Vec<String>, BrokerError> {
         self.inner().tenancy.brokers().await
     }
 
-    /// Whether metadata can be written, as every new topic and the next ledger of every other one need it. It costs no write.
+    /// Checks, without writing, that the metadata store accepts writes. Creating a topic and rolling over a ledger both
+    /// need them.
     ///
     /// # Errors
-    /// Why not: the disk is full, the session or the store itself is lost.
+    /// The error gives the reason: the disk is full, or the session or the store itself is lost.
     pub async fn check_metadata(&self) -> Result<(), BrokerError> {
         let checked = self.inner().registration.check_store().await;
         checked.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))
     }
 
-    /// The broker that balances load among those of the original, if there are any: its id and the URL of its admin REST.
+    /// Returns the id and admin REST URL of the leader that balances load among Pulsar (Java) brokers, if the cluster
+    /// has any.
     pub async fn leader(&self) -> Result<Option<LeaderBroker>, BrokerError> {
         self.inner().tenancy.leader().await
     }
 
-    /// Ids of all bookies that are or were registered in the cluster.
+    /// Lists the ids of all bookies that are or were registered in the cluster.
     pub async fn bookies(&self) -> Result<Vec<String>, BrokerError> {
         self.inner().tenancy.bookies().await
     }
 
-    /// Where operators say that bookies stand: what new ledgers are placed by.
+    /// Returns the racks that operators have assigned to bookies. They determine the placement of new ledgers.
     pub async fn racks(&self) -> Result<BookieRacks, BrokerError> {
         self.inner().tenancy.racks().await
     }
 
-    /// Puts a bookie into a group, and takes it out of any other.
+    /// Assigns a bookie to a group, and removes it from any other group.
     pub async fn set_rack(&self, bookie: &str, group: &str, info: BookieInfo) -> Result<(), BrokerError> {
         self.inner().tenancy.set_rack(bookie, Some((group, info))).await.map(drop)
     }
 
-    /// Answers false when nothing was said of it.
+    /// Removes a bookie's rack assignment. Returns false if it had none.
     pub async fn remove_rack(&self, bookie: &str) -> Result<bool, BrokerError> {
         self.inner().tenancy.set_rack(bookie, None).await
     }

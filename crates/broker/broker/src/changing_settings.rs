@@ -1,6 +1,7 @@
-//! Settings that operators change while the brokers of a cluster run.
+//! Dynamic configuration: settings that operators change while the brokers of a cluster are running.
 //!
-//! They lie in one node of the metadata store, by key and as text, which the original's brokers read as well. Each broker follows it.
+//! The overrides are stored as text, by key, in one metadata node that Pulsar's brokers read as well. Every broker
+//! watches that node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,19 +11,19 @@ use topics::Command;
 
 use crate::serving::{Broker, limits};
 
-/// By key.
+/// Overridden setting values, by key.
 pub type Changes = BTreeMap<String, String>;
 
 type Configure = Box<dyn Fn(&Changes) -> Result<BrokerConfig, String> + Send + Sync>;
 
-/// What may be changed, and how.
+/// The keys that can be changed at run time, and how to apply them.
 pub struct ChangingSettings {
     pub keys: &'static [&'static str],
-    /// From the changes of these keys to all settings; or why that cannot be.
+    /// Builds the complete configuration from overrides of these keys, or explains why they are invalid.
     pub configure: Configure,
 }
 
-/// What holds now.
+/// The settings that are currently in effect.
 pub(crate) struct CurrentSettings {
     pub config: Arc<BrokerConfig>,
     changes: Changes,
@@ -34,7 +35,7 @@ impl CurrentSettings {
         Self { config: Arc::new(config.clone()), changes: Changes::new(), limits }
     }
 
-    /// A limit whose rates stay is kept, with what is owed to it.
+    /// Applies a new configuration. A rate limiter whose rates did not change is kept, including its accumulated debt.
     fn change(&mut self, config: Arc<BrokerConfig>, changes: Changes, shards: usize) {
         let new = SharedLimits::new(config.rates.publish, config.rates.dispatch, shards);
         if config.rates.publish != self.config.rates.publish {
@@ -48,14 +49,14 @@ impl CurrentSettings {
 }
 
 impl ChangingSettings {
-    /// Leaves out what cannot be in force: keys that only other brokers know, and values that none of ours can have.
+    /// Builds the configuration from the stored overrides. Skips keys that only other brokers know, and invalid values.
     fn apply(&self, stored: &Changes) -> Result<(Arc<BrokerConfig>, Changes), String> {
         let mut changes = stored.clone();
         changes.retain(|key, value| {
             let alone = Changes::from([(key.clone(), value.clone())]);
             let refusal = self.keys.contains(&key.as_str()).then(|| (self.configure)(&alone).err());
             if let Some(Some(why)) = &refusal {
-                tracing::warn!(key, why, "a setting was changed to what it cannot be: it stays as it was");
+                tracing::warn!(key, why, "ignoring an invalid value of a dynamic setting");
             }
             refusal == Some(None)
         });
@@ -67,23 +68,24 @@ impl ChangingSettings {
 const READ_AGAIN_AFTER: std::time::Duration = std::time::Duration::from_secs(3);
 
 impl Broker {
-    /// The settings as they are now. What cannot change is in [`Self::config`], too.
+    /// Returns the current settings. Those that cannot change at run time are also in [`Self::config`].
     pub fn settings(&self) -> Arc<BrokerConfig> {
         self.inner().settings.read().config.clone()
     }
 
-    /// Takes over what operators have changed, and goes on doing so. To be called once, before the doors open.
+    /// Applies the stored overrides and keeps applying later changes. Call this once, before the listeners start.
     pub async fn follow_settings(&self, changing: ChangingSettings) -> Result<(), BrokerError> {
         let mut watch = self.inner().tenancy.watch_changed_settings();
-        // Whoever was first stays.
+        // If this is called twice, the first value is kept.
         let _ = self.inner().changing.set(changing);
         self.take_over_settings().await?;
         let broker = self.clone();
         self.spawn_on(0, move || async move {
             while watch.next().await.is_some() {
-                // Among them is who may do everything: a change must not be forgotten because the store did not answer.
+                // The settings include the superuser roles, so a change must not be dropped because the store did not
+                // answer.
                 while let Err(error) = broker.take_over_settings().await {
-                    tracing::warn!(%error, "cannot read changed settings: those in force stay");
+                    tracing::warn!(%error, "cannot read the dynamic settings; the current values stay in effect");
                     if error.kind == BrokerErrorKind::InvalidArgument {
                         break;
                     }
@@ -95,7 +97,8 @@ impl Broker {
     }
 
     async fn take_over_settings(&self) -> Result<(), BrokerError> {
-        // Else what was read earlier could replace what was read later, and a change return before it is in force.
+        // Without this lock an older read could overwrite a newer one, and a change could return before it is in
+        // effect.
         let _turn = self.inner().taking_over.lock().await;
         let stored = self.changed_settings().await?;
         let Some(changing) = self.inner().changing.get() else { return Ok(()) };
@@ -108,35 +111,35 @@ impl Broker {
             }
             tracing::info!(?changes, "settings changed");
             in_force.change(config.clone(), changes, self.all_shards().len());
-            // Under the lock: all shards end up with the same limits.
+            // This is posted under the lock so that all shards end up with the same limits.
             let shared = &in_force.limits;
             self.all_shards().iter().for_each(|shard| shard.post(Command::Settings(config.clone(), shared.clone())));
         }
         self.inner().tenancy.set_limits(limits(&config));
         self.inner().rights.send_replace(());
-        // They count where no policy does.
+        // The settings apply wherever no policy overrides them, so the effective policies may have changed.
         self.tell_policies(&self.inner().followed.names()).await
     }
 
-    /// The keys that can be changed here.
+    /// Returns the keys that this broker can change at run time.
     pub fn changing_keys(&self) -> &'static [&'static str] {
         self.inner().changing.get().map_or(&[], |changing| changing.keys)
     }
 
-    /// What has been changed, in this cluster and by whomever.
+    /// Returns all overrides stored for this cluster, whichever broker wrote them.
     pub async fn changed_settings(&self) -> Result<Changes, BrokerError> {
         self.inner().tenancy.changed_settings().await
     }
 
-    /// What of it is in force in this broker.
+    /// Returns the overrides that are in effect on this broker.
     pub fn changes_in_force(&self) -> Changes {
         self.inner().settings.read().changes.clone()
     }
 
-    /// Changes a setting of all brokers, or (`None`) gives each its own value back.
+    /// Overrides a setting on all brokers. A `value` of `None` restores each broker's own configured value.
     ///
     /// # Errors
-    /// `PreconditionFailed`: it cannot be changed; `InvalidArgument`: it cannot have that value.
+    /// `PreconditionFailed` if the key cannot be changed at run time; `InvalidArgument` if the value is invalid.
     pub async fn change_setting(&self, key: &str, value: Option<&str>) -> Result<(), BrokerError> {
         let Some(changing) = self.inner().changing.get().filter(|changing| changing.keys.contains(&key)) else {
             let message = format!("setting `{key}` cannot be changed while a broker runs");
@@ -147,7 +150,7 @@ impl Broker {
             (changing.configure)(&alone).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
         }
         self.inner().tenancy.change_setting(key, value).await?;
-        // Who has changed it finds it so.
+        // Reload now, so that the caller sees its own change.
         self.take_over_settings().await
     }
 }

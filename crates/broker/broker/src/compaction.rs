@@ -1,4 +1,4 @@
-//! Compaction of topics on demand.
+//! On-demand topic compaction.
 
 use broker_types::BrokerError;
 use pulsar_proto::TopicName;
@@ -8,7 +8,8 @@ use crate::neighbours::Errand;
 use crate::serving::{Broker, Creation};
 
 impl Broker {
-    /// Begins it, of a partitioned topic for each partition. `AlreadyExists` while it goes on.
+    /// Starts compacting a topic, or each partition of a partitioned topic. Fails with `AlreadyExists` while a
+    /// compaction is running.
     pub async fn compact_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let mut error = None;
         for part in self.parts(topic).await? {
@@ -18,7 +19,7 @@ impl Broker {
         error.map_or(Ok(()), Err)
     }
 
-    /// How it went last.
+    /// Returns the status of the topic's most recent compaction.
     pub async fn compaction_status(&self, topic: &TopicName) -> Result<CompactionStatus, BrokerError> {
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::CompactionStatus { reply }).await
     }

@@ -1,5 +1,5 @@
-//! The typed way in: what the doors (binary protocol, admin REST, …) may ask, and how the broker answers. No command
-//! frames, no HTTP.
+//! The broker's typed API: everything that listeners (Pulsar's binary protocol, admin REST, …) may call, and the types
+//! of the results. It contains no command frames and no HTTP.
 
 pub use crate::admin::TopicsMode;
 pub use crate::neighbours::{Errand, Neighbours, asked_at};

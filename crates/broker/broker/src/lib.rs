@@ -1,9 +1,28 @@
-//! A running broker: what its doors may ask, and how it answers.
+//! A running broker: the API that listeners call, and its implementation.
 //!
-//! Lives here: [`Broker`], which knows who owns a topic and passes requests on, partitioned topics, lists of topics, schemas at
-//! work. Must never know: command frames, HTTP, how a bookie stores, files.
-//! Read first: [`door`] (what may be asked), then `serving`.
-//! Tests: `tests/end_to_end/` through the door.
+//! This crate contains [`Broker`], which finds or becomes the owner of a topic and routes requests to the topic's
+//! shard. It also handles partitioned topics, topic lists, schema checks, topic-level policies and transaction
+//! coordinators. It must not depend on command frames, HTTP, a bookie's storage or files.
+//!
+//! Read [`api`] (everything that listeners may call) first, then `serving`. The tests in `tests/end_to_end/` go through
+//! that API.
+//!
+//! **Invariant:** listeners call [`Broker::authorize`] before they pass a request on, and a request that cannot be
+//! decided is refused.
+//!
+//! | To change | start in |
+//! |---|---|
+//! | which broker takes a bundle, or how one is split | `placement::rules`, `placement`, `splitting` |
+//! | where producers are sent when their topic moves | `moves` |
+//! | requests to other brokers | `peer_brokers` |
+//! | settings that change at run time | `dynamic_settings` |
+//! | namespace deletion | `namespace_deletion` |
+//! | partitioned topics | `partitioned` |
+//! | topic lists, patterns and watchers | `topic_list` |
+//! | statistics of all open topics | `stats_collection` |
+//! | admin operations on subscriptions and single messages | `subscriptions` |
+//! | how topic-level policies are read and written | `topic_policies` |
+//! | how transaction coordinators are found and started, and reach topics | `transactions` |
 
 pub mod door;
 

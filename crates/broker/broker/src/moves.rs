@@ -1,4 +1,4 @@
-//! Where producers go whose topic is unloaded.
+//! Finds the next owner of a topic that is being unloaded, so that its producers can be sent there.
 
 use std::time::Duration;
 
@@ -7,14 +7,15 @@ use topics::{Command, Move, Moved, Moving};
 
 use crate::serving::{Broker, Lookup};
 
-/// After so long a client had better look for itself.
+/// How long to wait for the next owner. After that the client is better off doing its own lookup.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// To be called before the topics are closed, and kept until their next owner would open them.
+    /// Announces that topics are about to move. Call this before closing them, and keep the returned guard until their
+    /// next owner can open them.
     pub(crate) fn begin_move(&self, topics: Moving) -> Move {
         let begun = Move::default();
-        // Which of several addresses a client needs, only its lookup tells.
+        // With several advertised listeners, only the client's own lookup determines which address it needs.
         if !self.config().listeners.is_empty() {
             return begun;
         }
@@ -24,7 +25,8 @@ impl Broker {
         begun
     }
 
-    /// Waits for the end of the move. `None`: nobody knows, or the address depends on who asks.
+    /// Waits for a move to end and returns the topic's new owner. Returns `None` if the owner is unknown or its address
+    /// depends on the client.
     pub async fn owner_after(&self, Moved { topic, end }: Moved) -> Option<Lookup> {
         let found = tokio::time::timeout(PATIENCE, async {
             end.reached().await;
@@ -33,7 +35,8 @@ impl Broker {
         found.await.ok().flatten().filter(|found| found.listeners.as_ref().is_none_or(|named| named.is_empty()))
     }
 
-    /// Gives the bundle to whichever broker its clients come to. Only one that is alone knows which that will be.
+    /// Releases a bundle to whichever broker its clients reach next. Only a standalone broker knows in advance which
+    /// one that is.
     pub(crate) async fn give_back(&self, bundle: &Bundle) {
         let _move = self.config().founds_cluster.then(|| self.begin_move(Moving::Bundle(bundle.clone())));
         self.inner().ownership.unload(bundle).await;

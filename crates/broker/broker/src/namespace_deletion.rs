@@ -1,6 +1,8 @@
-//! How a namespace goes. It is marked first, so that nothing comes into being in it any more; then its bundles are given up, each by the
-//! broker that has it; its nodes are the last. The original does the same, and a deletion that came to a halt is finished by whoever is
-//! asked next.
+//! Namespace deletion.
+//!
+//! The namespace is first marked as deleted, so that nothing new is created in it. Then each of its bundles is released
+//! by its owner, and its metadata nodes are deleted last. Pulsar uses the same order. An interrupted deletion is
+//! completed by whichever broker is asked next.
 
 use broker_types::{BrokerError, BrokerErrorKind, is_system};
 use policies::Policies;
@@ -11,12 +13,12 @@ use crate::neighbours::asked_at;
 use crate::serving::Broker;
 
 impl Broker {
-    /// `NotFound`; `PreconditionFailed` while it has topics, those of the brokers themselves aside.
+    /// Fails with `NotFound`, or with `PreconditionFailed` while the namespace has topics other than system topics.
     pub async fn delete_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
         self.check_empty(namespace).await?;
         self.mark_deleted(namespace, true).await?;
         let cleared = async {
-            // Somebody may have been faster than the mark.
+            // A topic may have been created just before the namespace was marked.
             self.check_empty(namespace).await?;
             self.delete_system_topics(namespace).await?;
             self.give_up_bundles(namespace).await?;
@@ -73,11 +75,12 @@ impl Broker {
         Ok(())
     }
 
-    /// Gives one bundle of a namespace up that is to be deleted; the range is written `0xlow_0xhigh`. `force`: with its topics.
+    /// Releases one bundle, given as `0xlow_0xhigh`, of a namespace that is being deleted. With `force` its topics are
+    /// deleted too.
     ///
     /// # Errors
-    /// `NotFound`; `InvalidArgument` for a range that is no bundle, or nobody's; `PreconditionFailed` while there are topics in it;
-    /// `ServiceNotReady` where another broker has it.
+    /// `NotFound`; `InvalidArgument` if the range is not a bundle or the bundle has no owner; `PreconditionFailed`
+    /// while it has topics; `ServiceNotReady` if another broker owns it.
     pub async fn delete_bundle(&self, namespace: &NamespaceName, range: &str, force: bool) -> Result<(), BrokerError> {
         let bundle = self.own_bundle(namespace, range).await?;
         if !self.owned_bundles().contains(&bundle.to_string()) {
@@ -108,7 +111,7 @@ fn is_system_name(topic: &str) -> bool {
     TopicName::parse(topic).is_ok_and(|topic| is_system(&topic))
 }
 
-/// Somebody else may have been faster.
+/// Treats `TopicNotFound` as success: a concurrent request may have deleted the topic first.
 fn if_there(deleted: Result<(), BrokerError>) -> Result<(), BrokerError> {
     match deleted {
         Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(()),

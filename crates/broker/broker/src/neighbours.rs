@@ -1,4 +1,5 @@
-//! What is asked here of a partitioned topic or a whole namespace, and lies at other brokers in part.
+//! Forwards requests to other brokers. An operation on a partitioned topic or a whole namespace may involve topics that
+//! other brokers own.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use topics::stats::StatsDetail;
 
 use crate::serving::Broker;
 
-/// What another broker is asked to do with a topic that it serves.
+/// An operation that another broker is asked to perform on a topic that it owns.
 #[derive(Clone, Debug)]
 pub enum Errand {
     Stats(StatsDetail),
@@ -34,29 +35,30 @@ pub enum Errand {
     Expire { name: String, older_than_seconds: u64 },
 }
 
-/// The way to the other brokers of the cluster. `url`: of the admin REST of one of them.
+/// Client for the other brokers of the cluster. In each method `url` is the admin REST URL of the broker to ask.
 #[async_trait]
 pub trait Neighbours: Send + Sync {
-    /// How this broker comes to others as a client of theirs: what it shows to be let in.
+    /// Returns the options, including credentials, with which this broker connects to other brokers as a client.
     fn client_options(&self) -> ClientOptions {
         ClientOptions::default()
     }
 
-    /// The answer in the JSON of the admin REST; `null` if it has none.
+    /// Sends a request and returns the JSON response of the admin REST API, or `null` if it has no body.
     async fn send(&self, url: &str, topic: &TopicName, errand: &Errand) -> Result<Value, BrokerError>;
 
-    /// It is to own the bundle of the topic, unless somebody does.
+    /// Asks the broker to acquire the topic's bundle, unless the bundle already has an owner.
     async fn take_bundle(&self, url: &str, topic: &TopicName) -> Result<(), BrokerError>;
 
-    /// `range`: as `0xlow_0xhigh`.
+    /// Asks the broker to unload a bundle. `range` has the form `0xlow_0xhigh`.
     async fn unload_bundle(&self, url: &str, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError>;
 
-    /// The same for one of a namespace that is being deleted.
+    /// Asks the broker to release a bundle of a namespace that is being deleted.
     async fn delete_bundle(&self, url: &str, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError>;
 }
 
 impl Broker {
-    /// What was done here; or, if another broker serves the topic, what that one does.
+    /// Returns the local result `here`. If that says that another broker owns the topic, forwards the request and
+    /// returns that broker's result.
     pub(super) async fn or_there<T: DeserializeOwned>(
         &self,
         topic: &TopicName,
@@ -71,13 +73,14 @@ impl Broker {
         let url = asked_at(&**neighbours, &there.url, there.url_tls.as_deref())?;
         let answer = neighbours.send(url, topic, &errand()).await?;
         serde_json::from_value(answer).map_err(|error| {
-            let message = format!("cannot understand what the broker at {url} says about {topic}: {error}");
+            let message = format!("cannot parse the response of the broker at {url} about {topic}: {error}");
             BrokerError::new(BrokerErrorKind::Unknown, message)
         })
     }
 }
 
-/// Which of its addresses another broker is asked at. Who is told to use TLS asks nobody without it.
+/// Chooses the URL at which to contact another broker. A broker that is configured to use TLS never falls back to
+/// plaintext.
 pub fn asked_at<'a>(
     neighbours: &dyn Neighbours,
     clear: &'a str,

@@ -1,4 +1,4 @@
-//! Partitioned topics: a name for many topics, each of which is served like any other.
+//! Partitioned topics: one name for many partitions, each of which is served like any other topic.
 
 use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
 use managed_ledger::Position;
@@ -12,7 +12,7 @@ use crate::neighbours::Errand;
 use crate::serving::{Broker, Creation};
 
 impl Broker {
-    /// `None`: not a partitioned topic (which may exist as another).
+    /// Returns `None` if there is no partitioned topic of that name. A non-partitioned one may exist.
     pub async fn partitioned_metadata(
         &self,
         topic: &TopicName,
@@ -20,7 +20,8 @@ impl Broker {
         self.inner().tenancy.partitioned(topic).await
     }
 
-    /// `AlreadyExists`; `InvalidArgument` for a count that is not allowed; `TopicNotFound` without the namespace.
+    /// Fails with `AlreadyExists`, with `InvalidArgument` for a partition count that is not allowed, or with
+    /// `TopicNotFound` if the namespace does not exist.
     pub async fn create_partitioned_topic(
         &self,
         topic: &TopicName,
@@ -36,7 +37,7 @@ impl Broker {
         self.create_partitions(topic, 0, metadata.partitions).await
     }
 
-    /// Creates partitions that are not there although the metadata promises them. `TopicNotFound`.
+    /// Creates the partitions that the metadata lists but that do not exist. Fails with `TopicNotFound`.
     pub async fn create_missed_partitions(&self, topic: &TopicName) -> Result<(), BrokerError> {
         match self.partitioned_metadata(topic).await? {
             Some(metadata) => self.create_partitions(topic, 0, metadata.partitions).await,
@@ -45,12 +46,12 @@ impl Broker {
     }
 
     async fn create_partitions(&self, topic: &TopicName, first: u32, end: u32) -> Result<(), BrokerError> {
-        // Those of a non-persistent one come into being with their first client.
+        // Partitions of a non-persistent topic are created by their first client.
         let end = if topic.is_persistent() { end } else { first };
         for index in first..end {
             let partition = topic.partition(index);
             match self.ask_topic(&partition, Creation::Always, |reply| TopicRequest::Touch { reply }).await {
-                // Its broker creates it for its first client.
+                // The owning broker creates the partition for its first client.
                 Err(error) if error.elsewhere.is_some() => self.inner().tenancy.promise(&partition).await?,
                 created => created?,
             }
@@ -69,9 +70,12 @@ impl Broker {
         Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message))
     }
 
-    /// Gives the topic more partitions, with the durable subscriptions of the first one. The same number again creates what
-    /// is missing after a failure. `InvalidArgument` for fewer than now or more than allowed; `AlreadyExists` when the topic
-    /// is not partitioned; `PreconditionFailed` when a topic has the name of a new partition, unless `force`.
+    /// Increases the number of partitions and copies the durable subscriptions of partition 0 to the others. Repeating
+    /// the call with the same number completes an earlier attempt that failed.
+    ///
+    /// # Errors
+    /// `InvalidArgument` for fewer partitions than now or more than allowed; `AlreadyExists` if the topic is not
+    /// partitioned; `PreconditionFailed` if a topic has the name of a new partition and `force` is not set.
     pub async fn update_partitions(&self, topic: &TopicName, partitions: u32, force: bool) -> Result<(), BrokerError> {
         let tenancy = &self.inner().tenancy;
         let Some(metadata) = tenancy.partitioned(topic).await? else {
@@ -107,7 +111,7 @@ impl Broker {
         self.create_partitions(topic, 0, partitions).await?;
         let first = self.topic_stats(&topic.partition(0)).await?;
         for (name, stats) in first.subscriptions.into_iter().filter(|(_, stats)| stats.is_durable) {
-            // Messages that came before it must not be lost to it.
+            // The subscription must not miss messages that were published before it is created.
             let start = SubscriptionStart { position: Position::EARLIEST, properties: stats.subscription_properties };
             for index in 1..partitions {
                 match self.create_subscription_with(&topic.partition(index), &name, start.clone()).await {
@@ -119,8 +123,11 @@ impl Broker {
         Ok(())
     }
 
-    /// Deletes the partitions and the metadata. `TopicNotFound`; `PreconditionFailed` with producers or consumers on any of
-    /// them unless `force`, and nothing is deleted then. A deletion that a crash has cut short goes on.
+    /// Deletes the partitions and the metadata. A deletion that was interrupted by a crash is resumed.
+    ///
+    /// # Errors
+    /// `TopicNotFound`; `PreconditionFailed` if any partition has producers or consumers and `force` is not set, in
+    /// which case nothing is deleted.
     pub async fn delete_partitioned_topic(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
         let tenancy = &self.inner().tenancy;
         let Some(metadata) = tenancy.partitioned_or_deleted(topic).await? else { return Err(topic_not_found(topic)) };
@@ -134,7 +141,7 @@ impl Broker {
                 }
             }
         }
-        // From here on no partition comes into being because the metadata promises it.
+        // From here on, partitions are no longer created on demand from the metadata.
         tenancy.change_partitioned(topic, |metadata| metadata.deleted = true).await?;
         for partition in &partitions {
             match self.delete_topic(partition, force).await {
@@ -146,7 +153,8 @@ impl Broker {
                 Ok(()) => {}
             }
         }
-        // Since the first attempt, a client may have made a topic of this name. They are its own then.
+        // Since the first attempt, a client may have created a non-partitioned topic of this name. The schema and
+        // policies then belong to that topic.
         if !self.is_stored_or_open(topic).await? {
             self.delete_schema(topic, true).await?;
             self.drop_topic_policies(topic).await;
@@ -154,7 +162,8 @@ impl Broker {
         tenancy.delete_partitioned(topic).await
     }
 
-    /// Closes the topic, or all its partitions, with their clients; they come back and open them again. `TopicNotFound`.
+    /// Closes the topic, or all its partitions, and disconnects their clients, which reconnect and reopen them. Fails
+    /// with `TopicNotFound`.
     pub async fn unload_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         for part in self.parts(topic).await? {
             let here = self.unload_part(&part).await;
@@ -173,7 +182,7 @@ impl Broker {
         answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
     }
 
-    /// Of a partition that need not exist yet.
+    /// Returns the statistics of a partition, or empty ones if it does not exist yet.
     async fn part_stats(&self, partition: &TopicName, detail: StatsDetail) -> Result<TopicStats, BrokerError> {
         if !self.is_stored_or_open(partition).await? {
             return Ok(TopicStats::default());
@@ -184,7 +193,8 @@ impl Broker {
         }
     }
 
-    /// The sum over the partitions, and (`per_partition`) each of them. `TopicNotFound`.
+    /// Returns the sum of the partitions' statistics and, with `per_partition`, those of each partition. Fails with
+    /// `TopicNotFound`.
     pub async fn partitioned_stats(
         &self,
         topic: &TopicName,
@@ -205,7 +215,7 @@ impl Broker {
         Ok(all)
     }
 
-    /// `TopicNotFound`.
+    /// Returns the internal statistics of each existing partition. Fails with `TopicNotFound`.
     pub async fn partitioned_internal_stats(&self, topic: &TopicName) -> Result<PartitionedInternalStats, BrokerError> {
         let Some(metadata) = self.partitioned_metadata(topic).await? else { return Err(topic_not_found(topic)) };
         let mut all = PartitionedInternalStats::default();

@@ -1,5 +1,8 @@
-//! Which broker takes a bundle that nobody has: the one that is asked, unless isolation policies or an anti-affinity group speak
-//! against it. Then it tells a better one to, so that whoever asked always hears of a real owner.
+//! Chooses the broker for a bundle that has no owner.
+//!
+//! The broker that receives the request takes the bundle, unless isolation policies or an anti-affinity group favour
+//! another one. In that case it asks the better broker to take the bundle, so that the client is always given an actual
+//! owner.
 
 mod rules;
 
@@ -20,19 +23,20 @@ use crate::serving::Broker;
 
 pub use self::rules::Isolation;
 
-/// For the metadata store, and for each broker that is told to take a bundle: clients had better try another one.
+/// Timeout for the metadata store, and for each broker that is asked to take a bundle. After it, clients should try
+/// another broker.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Whether a broker looks for a better one.
+/// Whether this broker may still pass a bundle on to a better broker.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Choice {
     Open,
-    /// Somebody has chosen this one. It never passes the bundle on, so no request goes round in circles.
+    /// This broker has already been chosen. It never passes the bundle on, so requests cannot loop.
     Made,
 }
 
 impl Broker {
-    /// The topic's namespace and the owner of its bundle, which gets one if it has none.
+    /// Returns the topic's namespace and the owner of its bundle, assigning an owner if there is none.
     pub(crate) async fn owner(&self, topic: &TopicName) -> Result<(Arc<Namespace>, Owner), BrokerError> {
         self.owner_by(topic, Choice::Open).await
     }
@@ -49,16 +53,17 @@ impl Broker {
             if let Some(owner) = ownership.ours(&bundle)? {
                 return Ok((namespace, owner));
             }
-            // Boxed: it is rare, and every request to a topic would carry its size.
+            // The future is boxed because this path is rare, and every topic request would otherwise carry its size.
             if let Some(other) = Box::pin(self.place_elsewhere(topic, &namespace, &bundle, choice)).await? {
                 return Ok((namespace, Owner::Other(other)));
             }
-            // Bundles of a namespace that is being deleted are given up, and a client that comes back must not bring one here again.
+            // Bundles of a namespace that is being deleted are released, and a reconnecting client must not make this
+            // broker acquire one again.
             if namespace.policies.deleted && !self.is_stored_or_open(topic).await? {
                 return Err(broker_types::topic_not_found(topic));
             }
             let owner = ownership.owner(&bundle).await?;
-            // A split that is heard of later than this is seen to by `give_up_split_bundles`.
+            // A split that this broker learns of after this check is handled by `give_up_split_bundles`.
             if !self.namespace_of(topic).await?.bundles.divide(&bundle) {
                 return Ok((namespace, owner));
             }
@@ -66,7 +71,8 @@ impl Broker {
         }
     }
 
-    /// `None`: this broker may take it.
+    /// Returns the other broker that owns the bundle or has just been asked to take it. `None` means that this broker
+    /// may take it.
     async fn place_elsewhere(
         &self,
         topic: &TopicName,
@@ -97,12 +103,12 @@ impl Broker {
             Some(group) => self.rivals(&name, &group, &brokers).await?,
             None => Rivals::default(),
         };
-        // Equally good ones share the bundles.
+        // Rotating by the bundle's hash spreads bundles over equally good brokers.
         let first = crc32c::crc32c(bundle.to_string().as_bytes()) as usize % allowed.len().max(1);
         allowed.rotate_left(first);
         allowed.sort_by_cached_key(|id| (rivals.near(id), *id != config.broker_id));
 
-        let mut reason = "the isolation policies allow none of those that are there".to_owned();
+        let mut reason = "the isolation policies allow none of the running brokers".to_owned();
         for id in allowed {
             if id == config.broker_id {
                 return Ok(None);
@@ -115,7 +121,7 @@ impl Broker {
                 Err(error) => reason = format!("{id}: {error}"),
             }
         }
-        Err(not_ready(format!("no broker takes bundle `{bundle}`: {reason}")))
+        Err(not_ready(format!("no broker can take bundle `{bundle}`: {reason}")))
     }
 
     async fn rivals(
@@ -151,17 +157,19 @@ impl Broker {
         taken.map_err(|_| not_ready(format!("the broker at {url} does not answer")))?
     }
 
-    /// Unloads a bundle and tells a broker to take it, if it has topics. A client that asks another one first wins.
+    /// Unloads a bundle and, if it has topics, asks broker `to` to take it. A client lookup that reaches another broker
+    /// first wins the race.
     ///
     /// # Errors
-    /// As [`Self::unload_bundle`]; `PreconditionFailed` for a broker that does not run or may not have it.
+    /// Like [`Self::unload_bundle`], and `PreconditionFailed` if `to` is not running or is not allowed to own the
+    /// bundle.
     pub async fn move_bundle(&self, namespace: &NamespaceName, range: &str, to: &str) -> Result<(), BrokerError> {
         let bundle = self.own_bundle(namespace, range).await?;
         let brokers = self.inner().tenancy.broker_addresses().await?;
         let running: Vec<&str> = brokers.keys().map(String::as_str).collect();
         let allowed = self.isolation().await?.allowed(namespace.as_str(), &running);
         if !allowed.contains(&to) {
-            let message = format!("`{to}` is none of the brokers that can take {bundle}: {}", allowed.join(", "));
+            let message = format!("`{to}` is not one of the brokers that can take {bundle}: {}", allowed.join(", "));
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
         let topic = self.all_topics(namespace).await?.into_iter().find(|topic| bundle.covers(topic));
@@ -173,13 +181,14 @@ impl Broker {
             None => return Ok(()),
         }
         if self.inner().tenancy.address_of_owner(&bundle).await?.is_some_and(|owner| owner != brokers[to]) {
-            let message = format!("a client has brought {bundle} to another broker before `{to}` took it: try again");
+            let message = format!("a client lookup assigned {bundle} to another broker before `{to}` took it: try again");
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
         Ok(())
     }
 
-    /// Of this cluster. While a configuration store of its own is down, bundles find owners by what was read last.
+    /// Returns this cluster's isolation policies. While a separate configuration store is down, the policies that were
+    /// read last are used.
     pub async fn isolation(&self) -> Result<Arc<Isolation>, BrokerError> {
         let read = patiently(self.isolation_policies(&self.config().cluster)).await.map(Option::unwrap_or_default);
         let mut last = self.inner().isolation.lock();
@@ -190,17 +199,18 @@ impl Broker {
         }
         let stored = read?;
         let isolation =
-            Arc::new(Isolation::new(&stored, |error| tracing::warn!(%error, "an isolation policy is left out")));
+            Arc::new(Isolation::new(&stored, |error| tracing::warn!(%error, "ignoring an invalid namespace isolation policy")));
         *last = Some((stored, isolation.clone()));
         Ok(isolation)
     }
 
-    /// `None`: the cluster has never had any.
+    /// Returns a cluster's namespace isolation policies, or `None` if it has never had any.
     pub async fn isolation_policies(&self, cluster: &str) -> Result<Option<IsolationPolicies>, BrokerError> {
         self.inner().tenancy.isolation_policies(cluster).await
     }
 
-    /// Stores it, and unloads the namespaces of its scope. `InvalidArgument` says what is wrong with it.
+    /// Stores an isolation policy and unloads the namespaces in its unload scope. Fails with `InvalidArgument` if the
+    /// policy is invalid.
     pub async fn set_isolation_policy(
         &self,
         cluster: &str,
@@ -209,8 +219,7 @@ impl Broker {
     ) -> Result<(), BrokerError> {
         Rule::new(name, policy)?;
         if policy.namespaces.is_empty() || policy.primary.is_empty() || policy.min_primaries().is_none() {
-            let message = "it needs `namespaces`, `primary`, and an `auto_failover_policy` of the type `min_available` with the parameters \
-                           `min_limit` and `usage_threshold`";
+            let message = "an isolation policy needs `namespaces`, `primary`, and an `auto_failover_policy` of the type `min_available` with the parameters `min_limit` and `usage_threshold`";
             return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
         }
         let tenancy = &self.inner().tenancy;
@@ -229,19 +238,20 @@ impl Broker {
         if stayed.is_empty() {
             return Ok(());
         }
-        Err(not_ready(format!("the policy is stored, but these have yet to be unloaded: {}", stayed.join(", "))))
+        Err(not_ready(format!("the policy is stored, but these namespaces have yet to be unloaded: {}", stayed.join(", "))))
     }
 
-    /// Idempotent. Bundles stay where they are.
+    /// Deletes an isolation policy without moving any bundle. Idempotent.
     pub async fn delete_isolation_policy(&self, cluster: &str, name: &str) -> Result<(), BrokerError> {
         self.inner().tenancy.set_isolation_policy(cluster, name, None).await
     }
 
+    /// Returns a cluster's failure domains by name.
     pub async fn failure_domains(&self, cluster: &str) -> Result<BTreeMap<String, FailureDomain>, BrokerError> {
         self.inner().tenancy.failure_domains(cluster).await
     }
 
-    /// `AlreadyExists` when one of its brokers stands in another domain.
+    /// Stores a failure domain. Fails with `AlreadyExists` if one of its brokers is in another domain.
     pub async fn set_failure_domain(
         &self,
         cluster: &str,
@@ -258,17 +268,17 @@ impl Broker {
         self.inner().tenancy.set_failure_domain(cluster, name, Some(domain)).await
     }
 
-    /// `NotFound`.
+    /// Fails with `NotFound` if the domain does not exist.
     pub async fn delete_failure_domain(&self, cluster: &str, name: &str) -> Result<(), BrokerError> {
         self.inner().tenancy.set_failure_domain(cluster, name, None).await
     }
 
-    /// What holds for a namespace in this cluster alone. `NotFound`.
+    /// Returns the policies that apply to a namespace in this cluster only. Fails with `NotFound`.
     pub async fn local_policies(&self, namespace: &NamespaceName) -> Result<LocalPolicies, BrokerError> {
         Ok(self.known_namespace(namespace).await?.local.clone())
     }
 
-    /// Reads, changes and writes them (again when somebody else was faster). `NotFound`.
+    /// Updates the local policies by read-modify-write, retrying on a version conflict. Fails with `NotFound`.
     pub async fn update_local_policies(
         &self,
         namespace: &NamespaceName,

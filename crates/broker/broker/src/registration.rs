@@ -1,4 +1,4 @@
-//! Tells the cluster that this broker is here.
+//! Registers this broker in the metadata store.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,13 +8,14 @@ use bytes::Bytes;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore, SessionState};
 use serde_json::json;
 
-/// Between tries to register after a failure.
+/// Delay between attempts to register after a failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// A store that takes longer to answer does not serve.
+/// The metadata store counts as unavailable if it takes longer than this to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// The ephemeral node under which brokers and tools find this one. It serves without it, too.
+/// The ephemeral node through which other brokers and tools find this broker. The broker serves clients even without
+/// it.
 pub(super) struct Registration {
     store: Arc<dyn MetadataStore>,
     path: String,
@@ -23,9 +24,9 @@ pub(super) struct Registration {
 
 impl Registration {
     pub(super) fn new(store: Arc<dyn MetadataStore>, config: &BrokerConfig) -> Registration {
-        #[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+        #[expect(clippy::disallowed_methods, reason = "driver code may read the clock")]
         let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        // What load balancers of the original want to know of each other; the load itself is not told.
+        // These are the fields that Pulsar's load managers expect of a broker. The load itself is not reported.
         let data = json!({
             "webServiceUrl": config.web_service_url,
             "webServiceUrlTls": config.web_service_url_tls,
@@ -44,14 +45,14 @@ impl Registration {
         Registration { store, path, value: Bytes::from(data.to_string()) }
     }
 
-    /// A failure is told, and whether there was one.
+    /// Creates the node and returns whether that succeeded. A failure is logged.
     pub(super) async fn register(&self) -> bool {
         let create = || self.store.create(&self.path, self.value.clone(), CreateMode::Ephemeral);
         let mut created = create().await;
         if matches!(created, Err(MetadataError::BadVersion { .. }))
             && self.store.delete(&self.path, Expected::Any).await.is_ok()
         {
-            // Left by a run of this broker, or a session of it, that has not expired yet.
+            // The node was left by an earlier run or session of this broker that has not expired yet.
             created = create().await;
         }
         if let Err(error) = &created {
@@ -60,9 +61,10 @@ impl Registration {
         created.is_ok()
     }
 
-    /// Registers again after each lost session, until it is dropped.
+    /// Registers again after each lost session, until the returned future is dropped.
     ///
-    /// Watches from the call on, not from the first poll: a loss in between must not be missed.
+    /// The watch starts with this call rather than with the first poll, so that a session loss in between is not
+    /// missed.
     pub(super) fn keep(self: Arc<Self>) -> impl Future<Output = ()> + Send + 'static {
         let mut watch = self.store.session();
         let mut generation = watch.current().generation;
@@ -80,11 +82,12 @@ impl Registration {
         }
     }
 
-    /// Asks for a write that no version of the node allows: a store that takes writes says only that. Nothing is written.
+    /// Checks that the store accepts writes, without writing: it attempts a write with an impossible version, to which
+    /// a healthy store answers only with a version conflict.
     pub(super) async fn check_store(&self) -> Result<(), MetadataError> {
         let check = async {
             let mut session = self.store.session();
-            // Mostly over before anybody notices.
+            // A suspension usually ends before any client notices it.
             while session.current().state == SessionState::Suspended {
                 session.changed().await;
             }
@@ -98,9 +101,9 @@ impl Registration {
         })
     }
 
-    /// Nobody is sent here any more.
+    /// Deletes the node, so that no more clients are sent to this broker.
     pub(super) async fn leave(&self) {
-        // What is not deleted goes with the session.
+        // A node that is not deleted here disappears with the session.
         if let Err(error) = self.store.delete(&self.path, Expected::Any).await {
             tracing::debug!(path = self.path, %error, "broker not unregistered");
         }

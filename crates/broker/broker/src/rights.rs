@@ -1,4 +1,5 @@
-//! Whether somebody may do what he asks for: loads what the decision takes, and tells when it may have become another.
+//! Authorization: loads the tenant and namespace data that a decision needs, and notifies listeners when permissions
+//! may have changed.
 
 use authorization::{Caller, Denied, Facts, Right};
 use broker_types::{BrokerError, is_system, since_start};
@@ -7,10 +8,10 @@ use tokio::sync::watch;
 
 use crate::serving::Broker;
 
-/// Here the brokers of a cluster keep what they know together, such as who owns what.
+/// The namespace in which the brokers of a cluster keep shared state, such as ownership.
 const SYSTEM_NAMESPACE: &str = "pulsar/system";
 
-/// What a right is asked for.
+/// The resource on which a permission is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Object<'a> {
     Cluster,
@@ -21,7 +22,7 @@ pub enum Object<'a> {
 }
 
 impl Object<'_> {
-    /// Of a subscription that of its topic; empty for the cluster.
+    /// Returns the resource's name. For a subscription this is the name of its topic; for the cluster it is empty.
     pub fn name(&self) -> &str {
         match self {
             Object::Cluster => "",
@@ -32,31 +33,34 @@ impl Object<'_> {
     }
 }
 
-/// Why nobody is let in.
+/// The reason why a request was not authorized.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum NotLetIn {
     #[error(transparent)]
     Denied(#[from] Denied),
-    /// It could not be found out: to be asked again.
+    /// The decision could not be made. The request may be retried.
     #[error(transparent)]
     Undecided(#[from] BrokerError),
 }
 
 impl Broker {
-    /// Whether anybody is asked for rights.
+    /// Returns whether authorization is enabled.
     pub fn asks_for_rights(&self) -> bool {
         self.config().authorization.is_some()
     }
 
-    /// Lets pass who has the right. Costs nothing while nobody is asked for rights, and no look into the metadata store for
-    /// what this broker knows. To be asked once for whatever lasts, and again after [`Self::changes_of_rights`].
+    /// Succeeds if the caller has the permission on the resource.
+    ///
+    /// The check is free while authorization is disabled, and does not read the metadata store for cached tenants and
+    /// namespaces. For anything long-lived, call it once at the start and again whenever
+    /// [`Self::watch_permission_changes`] fires.
     pub async fn may(&self, caller: &Caller, right: Right, object: Object<'_>) -> Result<(), NotLetIn> {
         if !self.asks_for_rights() {
             return Ok(());
         }
         let settings = self.settings();
         let Some(authorization) = &settings.authorization else { return Err(Denied::NoRole.into()) };
-        // Who may do everything need not wait for the store.
+        // A superuser does not need to wait for the metadata store.
         if authorization.decide(caller, right, Facts::default()).is_ok() {
             return Ok(());
         }
@@ -88,20 +92,22 @@ impl Broker {
         Ok(authorization.decide(caller, right, facts)?)
     }
 
-    /// Tells the operator why somebody was turned away. Whoever floods a door must not flood the log as well.
+    /// Logs why a request was denied. The log is rate-limited, so that a client that floods a listener cannot flood the
+    /// log too.
     pub fn note_refusal(&self, caller: &Caller, right: Right, object: Object<'_>, denied: &Denied) {
         if self.inner().refusals.lock().allow(since_start(), &()) {
             let (from, object) = (caller.address().map(tracing::field::display), format!("{:.500}", object.name()));
-            tracing::info!(%right, role = caller.role(), from, object, %denied, "refused for want of a right");
+            tracing::info!(%right, role = caller.role(), from, object, %denied, "authorization failed: permission denied");
         }
     }
 
-    /// Changes whenever somebody may have lost or got a right.
+    /// Returns a receiver that is notified whenever a permission may have been granted or revoked.
     pub fn changes_of_rights(&self) -> watch::Receiver<()> {
         self.inner().rights.subscribe()
     }
 
-    /// What was granted on a topic and its partitions goes with it: the next of its name may be somebody else's.
+    /// Removes the permissions granted on a deleted topic and its partitions, because a later topic of that name may
+    /// belong to another user.
     pub(crate) async fn drop_grants(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let is_of_topic = |name: &str| {
             name.starts_with(topic.as_str())
@@ -122,7 +128,8 @@ impl Broker {
         .await
     }
 
-    /// In a task of its own: telling topics of their policies may take long, and nobody is to stay so long who has to go.
+    /// Watches policies for permission changes. This has its own task because pushing policies to topics can be slow,
+    /// and a client that lost its permission must not stay connected for that long.
     pub(crate) async fn follow_rights(self) {
         let tenancy = &self.inner().tenancy;
         let mut changes = tenancy.watch_policies();

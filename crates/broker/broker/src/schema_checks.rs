@@ -1,4 +1,4 @@
-//! Schemas of topics.
+//! Schemas of topics: the registry operations, and the checks of producers and consumers.
 
 use broker_types::{BrokerError, Schema, SchemaCompatibility, SchemaPlace, SchemaVersion};
 use pulsar_proto::TopicName;
@@ -8,27 +8,28 @@ use topics::{NewConsumer, NewProducer, TopicRequest};
 use crate::serving::{Broker, Creation};
 
 impl Broker {
-    /// A version by its number, or the newest one; `None` once the schema is deleted.
+    /// Returns the given schema version, or the newest one. Returns `None` once the schema is deleted.
     pub async fn schema(&self, topic: &TopicName, version: Option<i64>) -> Result<Option<SchemaVersion>, BrokerError> {
         self.inner().schemas.version(&topic.schema_id(), version).await
     }
 
-    /// The versions since the last deletion, oldest first.
+    /// Returns the versions since the last deletion, oldest first.
     pub async fn schemas(&self, topic: &TopicName) -> Result<Vec<SchemaVersion>, BrokerError> {
         self.inner().schemas.versions(&topic.schema_id()).await
     }
 
-    /// Where the versions are stored, oldest first.
+    /// Returns the storage locations of the versions, oldest first.
     pub async fn schema_places(&self, topic: &TopicName) -> Result<Vec<SchemaPlace>, BrokerError> {
         self.inner().schemas.places(&topic.schema_id()).await
     }
 
-    /// The version with this definition. `InvalidSchema`.
+    /// Finds the version that has this definition. Fails with `InvalidSchema`.
     pub async fn schema_version(&self, topic: &TopicName, schema: &Schema) -> Result<Option<i64>, BrokerError> {
         self.inner().schemas.find(&topic.schema_id(), schema).await
     }
 
-    /// The strategy for the topic, and whether the schema would be allowed as its next version. `InvalidSchema`.
+    /// Returns the topic's compatibility strategy, and whether the schema would be accepted as its next version. Fails
+    /// with `InvalidSchema`.
     pub async fn schema_compatibility(
         &self,
         topic: &TopicName,
@@ -38,21 +39,26 @@ impl Broker {
         Ok((strategy, self.inner().schemas.may_follow(&topic.schema_id(), schema, strategy).await?))
     }
 
-    /// Registers a schema, also for a topic that is not there yet; an administrator may do so when producers may not.
-    /// `InvalidSchema`, `IncompatibleSchema`, `TopicNotFound` without the namespace.
+    /// Registers a schema as an administrator: the topic need not exist, and the auto-update policy for producers does
+    /// not apply.
+    ///
+    /// # Errors
+    /// `InvalidSchema`; `IncompatibleSchema`; `TopicNotFound` if the namespace does not exist.
     pub async fn register_schema(&self, topic: &TopicName, schema: &Schema) -> Result<i64, BrokerError> {
         let rules = SchemaRules { auto_update: true, ..self.schema_rules(topic).await? };
         self.inner().schemas.put(&topic.schema_id(), schema, rules).await
     }
 
-    /// The version of a schema that a client wants to use, as if its producer had brought it. Also `TopicNotFound`.
+    /// Returns the version of a schema that a client wants to use, registering it under the rules for producers. Also
+    /// fails with `TopicNotFound` if the topic does not exist.
     pub async fn get_or_create_schema(&self, topic: &TopicName, schema: &Schema) -> Result<i64, BrokerError> {
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await?;
         self.add_schema(topic, schema).await
     }
 
-    /// Deletes the schema: marks it, so that numbers go on, or with `force` removes every trace. The
-    /// number of the mark or of the newest version; `None` without a schema.
+    /// Deletes the schema by writing a tombstone, so that version numbers continue, or with `force` removes it
+    /// entirely. Returns the version of the tombstone or (with `force`) the newest version, or `None` if there is no
+    /// schema.
     pub async fn delete_schema(&self, topic: &TopicName, force: bool) -> Result<Option<i64>, BrokerError> {
         let (schemas, id) = (&self.inner().schemas, topic.schema_id());
         if force { schemas.delete(&id).await } else { schemas.mark_deleted(&id).await }
@@ -63,7 +69,7 @@ impl Broker {
         self.inner().schemas.put(&topic.schema_id(), schema, rules).await
     }
 
-    /// The version that a producer's messages will have.
+    /// Checks or registers a producer's schema, and returns the version that its messages will have.
     pub(super) async fn schema_of_producer(&self, request: &NewProducer) -> Result<Option<i64>, BrokerError> {
         let topic = &request.topic;
         let Some(schema) = &request.schema else {
@@ -77,12 +83,12 @@ impl Broker {
             }
             return Ok(None);
         };
-        // A topic that may not be there must not leave a schema behind.
+        // Open the topic first, so that a topic that may not be created leaves no schema behind.
         self.ask_topic(topic, Creation::IfAllowed, |reply| TopicRequest::Touch { reply }).await?;
         self.add_schema(topic, schema).await.map(Some)
     }
 
-    /// Checks a consumer's schema, or registers it with a topic that nobody uses yet.
+    /// Checks a consumer's schema, or registers it if the topic is unused and has no schema yet.
     pub(super) async fn check_schema_of_consumer(
         &self,
         request: &NewConsumer,

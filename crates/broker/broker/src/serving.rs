@@ -1,5 +1,5 @@
-//! The typed way in: what the doors (binary protocol, admin REST, …) may ask, and how the broker answers. No command
-//! frames, no HTTP.
+//! The [`Broker`] type: startup and shutdown, lookup, creation of producers and consumers, and routing of requests to
+//! the shard of a topic.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -45,31 +45,32 @@ use crate::registration::Registration;
 use crate::topic_policies::FollowedNamespaces;
 use crate::transactions::Coordinators;
 
-/// So many topics that nobody uses are deleted at a time.
+/// Maximum number of inactive topics whose deletion is in progress at once.
 const MAX_RETIRED: usize = 1024;
 
-/// The tenant of the namespaces named after brokers, which each broker uses to check itself.
+/// The tenant of the heartbeat namespaces, which are named after brokers and used for their health checks.
 pub(crate) const HEARTBEAT_TENANT: &str = "pulsar";
 
 const NO_TRANSACTIONS: &str = "this broker has no transactions: build the client without them";
 
-/// Who serves a topic.
+/// The result of a topic lookup: the broker that serves the topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lookup {
     pub service_url: String,
     pub service_url_tls: Option<String>,
     pub web_service_url: String,
     pub web_service_url_tls: Option<String>,
-    /// True: connect there. False: ask there.
+    /// True if the client should connect to this broker, false if it should repeat the lookup there.
     pub authoritative: bool,
-    /// The owner is this broker.
+    /// True if the owner is this broker.
     pub local: bool,
-    /// Further addresses of the owner. `None`: it has one for all, whatever name they ask for.
+    /// The owner's advertised listeners. `None` means that it has one address, whichever listener name a client asks
+    /// for.
     pub listeners: Option<BTreeMap<String, Listener>>,
 }
 
 impl Lookup {
-    /// At another broker.
+    /// Returns the result for a topic that another broker owns.
     fn at(other: &NamespaceEphemeralData) -> Self {
         Self {
             service_url: other.native_url.clone(),
@@ -82,7 +83,8 @@ impl Lookup {
         }
     }
 
-    /// The same for a client that asks for the address of this name. `None`: there is none.
+    /// Replaces the service URLs with those of the named advertised listener. Returns `None` if the owner has no such
+    /// listener.
     pub fn through(self, listener: &str) -> Option<Lookup> {
         let Some(listeners) = &self.listeners else { return Some(self) };
         let Listener { broker_service_url, broker_service_url_tls, .. } = listeners.get(listener)?.clone();
@@ -95,12 +97,12 @@ impl Lookup {
 #[derive(Clone)]
 pub struct Broker {
     inner: Arc<Inner>,
-    /// See [`Self::behind`].
+    /// The default advertised listener for lookups. See [`Self::with_default_listener`].
     listener: Option<Arc<str>>,
 }
 
 pub(crate) struct Inner {
-    /// As at the start. What may have changed since is in `settings`.
+    /// The configuration at startup. Values that may have changed since are in `settings`.
     pub(crate) config: BrokerConfig,
     pub(crate) followed: FollowedNamespaces,
     pub(crate) settings: RwLock<CurrentSettings>,
@@ -110,7 +112,7 @@ pub(crate) struct Inner {
     pub(crate) ownership: Arc<OwnershipShell>,
     pub(crate) schemas: SchemaRegistry,
     pub(crate) packages: Packages,
-    /// As it was read last.
+    /// The isolation policies that were read last, and their compiled form.
     pub(crate) isolation: Mutex<Option<(IsolationPolicies, Arc<Isolation>)>>,
     pub(crate) ledgers: Arc<Ledgers>,
     pub(crate) registration: Arc<Registration>,
@@ -119,10 +121,10 @@ pub(crate) struct Inner {
     outbound: Arc<OutboundBudget>,
     pub(crate) quota_checks: Mutex<QuotaChecks>,
     pub(crate) rights: watch::Sender<()>,
-    /// Lines of the log about those who lack one.
+    /// Rate limit for the log lines about denied requests.
     pub(crate) refusals: Mutex<Attempts>,
     shards: Arc<[Arc<Mailbox>]>,
-    /// Resolves when the shard's thread has ended.
+    /// One receiver per shard, which resolves when the shard's thread has ended.
     ended: Mutex<Vec<oneshot::Receiver<()>>>,
     threads: Vec<RuntimeMetrics>,
     lookups: Semaphore,
@@ -131,8 +133,8 @@ pub(crate) struct Inner {
 }
 
 impl Broker {
-    /// Starts the shards' threads, and tells the cluster that there is one more broker. The bookie and the metadata store are the
-    /// caller's: they are closed after [`Broker::shutdown`].
+    /// Starts the shard threads and registers the broker in the cluster. The caller owns the bookie and the metadata
+    /// store, and closes them after [`Broker::shutdown`].
     pub async fn start(config: BrokerConfig, storage: Context) -> Result<Broker, BrokerError> {
         let store = storage.metadata.clone();
         let tenancy = Arc::new(Tenancy::new(store.clone(), config.cluster.clone(), limits(&config)));
@@ -145,7 +147,7 @@ impl Broker {
         let initialise = async { if config.founds_cluster { tenancy.initialise(urls).await } else { Ok(()) } };
         let counter = "/counters/producer-name/-";
         let registration = Arc::new(Registration::new(store.clone(), &config));
-        // Together: they share a commit.
+        // These writes run concurrently so that they share one commit.
         let (initialised, instance, _) = tokio::join!(
             initialise,
             store.create(counter, Bytes::new(), CreateMode::EphemeralSequential),
@@ -215,11 +217,12 @@ impl Broker {
             stopping: AtomicBool::new(false),
         };
         let broker = Broker { inner: Arc::new(inner), listener: None };
-        // All end with shard 0.
+        // All background tasks below end when shard 0 stops.
         let cleaner = broker.clone();
         broker.spawn_on(0, move || async move {
             while let Some(Retired { topic, deleted }) = retiring.recv().await {
-                // The partitions of a topic share one schema and their policies, which stay for those that come back.
+                // The partitions of a topic share one schema and one set of policies, which are kept for partitions
+                // that are recreated.
                 if topic.is_partition() || !matches!(deleted.await, Ok(Ok(()))) {
                     continue;
                 }
@@ -250,7 +253,8 @@ impl Broker {
         let teller = broker.clone();
         broker.spawn_on(0, move || async move {
             loop {
-                // Both keep what is not taken. One task tells everything, so that nobody hears old policies after new ones.
+                // Both branches are cancel-safe. A single task pushes all changes, so that no topic receives old
+                // policies after new ones.
                 let changed = tokio::select! {
                     event = watch.next() => match event {
                         Some(event) => tenancy.on_event(&event),
@@ -274,16 +278,16 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Whether there are bookies enough for ledgers of that kind.
+    /// Checks that there are enough bookies for ledgers with this persistence policy.
     ///
     /// # Errors
-    /// `PreconditionFailed`, with how many there are.
+    /// `PreconditionFailed`, with the number of available bookies in the message.
     pub fn check_persistence(&self, policy: &PersistencePolicies) -> Result<(), BrokerError> {
         let refused = |message: String| BrokerError::new(BrokerErrorKind::PreconditionFailed, message);
         let PersistencePolicies { bookkeeper_ensemble, bookkeeper_write_quorum, bookkeeper_ack_quorum, .. } = *policy;
         let quorums = quorums_of_policy(bookkeeper_ensemble, bookkeeper_write_quorum, bookkeeper_ack_quorum)
             .ok_or_else(|| refused("no ledger can have such quorums".to_owned()))?;
-        // What all ledgers have is not refused because a disk is full at the moment.
+        // An ensemble no larger than the default is not refused merely because a disk is full at the moment.
         if quorums.ensemble() <= self.inner.ledgers.quorums().ensemble() {
             return Ok(());
         }
@@ -295,10 +299,12 @@ impl Broker {
         })
     }
 
-    /// Takes no more work and begins to close all topics. On return every client has been told what became of the messages it
-    /// sent, and that its producers and consumers are closed. What it has been told lies in the outboxes: the doors are to be
-    /// stopped now, and not before, because clients send again what they have no receipt for. Takes a commit, and a few seconds at
-    /// most where a bookie does not answer.
+    /// Stops accepting work and starts closing all topics.
+    ///
+    /// On return the outboxes hold, for every client, the outcome of the messages it sent and the notice that its
+    /// producers and consumers are closed. Stop the listeners after this call and not before, because clients resend
+    /// messages for which they have no receipt. The call takes one commit, or at most a few seconds if a bookie does
+    /// not answer.
     pub async fn send_clients_away(&self) {
         self.inner.stopping.store(true, Ordering::SeqCst);
         let asked = self.inner.shards.iter().map(|shard| {
@@ -312,9 +318,11 @@ impl Broker {
         }
     }
 
-    /// Stops taking work, closes all topics, stores cursors and seals ledgers, ends the shards. Bounded by
-    /// `brokerShutdownTimeoutMs`: what is not closed by then is recovered at the next start. To be called after
-    /// [`Self::send_clients_away`] and the end of the doors, whose connections end with the shards.
+    /// Stops accepting work, closes all topics, persists cursors, seals ledgers and stops the shards.
+    ///
+    /// The time is bounded by `brokerShutdownTimeoutMs`; topics that are not closed by then are recovered at the next
+    /// start. Call this after [`Self::close_clients`] and after stopping the listeners, whose connections end with the
+    /// shards.
     pub async fn shutdown(&self) {
         self.inner.stopping.store(true, Ordering::SeqCst);
         let ended = std::mem::take(&mut *self.inner.ended.lock());
@@ -325,25 +333,26 @@ impl Broker {
         let all = async {
             self.inner.registration.leave().await;
             for shard in ended {
-                // A dropped sender is an end, too.
+                // A dropped sender also means that the shard has ended.
                 let _ = shard.await;
             }
         };
         if tokio::time::timeout(self.settings().shutdown_timeout, all).await.is_err() {
-            // Their bundles stay ours until the session ends: somebody else must not open them now.
+            // Their bundles stay owned until the session ends, because no other broker may open them now.
             tracing::error!("some topics could not be closed in time: they are recovered at the next start");
             return;
         }
         self.inner.ownership.release_all().await;
     }
 
-    /// Shows the way to the other brokers, once. Without it, what they serve of a partitioned topic cannot be reached from here.
+    /// Sets the client for other brokers. Without it, this broker cannot reach partitions that other brokers serve.
     pub fn meet(&self, neighbours: Arc<dyn Neighbours>) {
-        // Whoever was first stays: all ways lead to the same brokers.
+        // If this is called twice, the first client is kept: both reach the same brokers.
         let _ = self.inner.neighbours.set(neighbours);
     }
 
-    /// The same broker for a door whose clients are told the addresses of this name, unless they ask for others.
+    /// Returns a handle to the same broker whose lookups answer with the addresses of this advertised listener, unless
+    /// a client asks for another one.
     #[must_use]
     pub fn behind(&self, listener: &str) -> Broker {
         Broker { inner: self.inner.clone(), listener: Some(listener.into()) }
@@ -353,27 +362,28 @@ impl Broker {
         &self.inner
     }
 
+    /// Returns the configuration at startup. For values that can change at run time, use [`Self::settings`].
     pub fn config(&self) -> &BrokerConfig {
         &self.inner.config
     }
 
-    /// Threads that own topics; connections live on them too.
+    /// Returns the number of shards: the threads that own topics and also serve connections.
     pub fn shards(&self) -> usize {
         self.inner.shards.len()
     }
 
-    /// For how long the thread of a shard has had something to do.
+    /// Returns the total time for which a shard's thread has been busy.
     pub fn busy_time(&self, shard: usize) -> Duration {
         self.inner.threads[shard].worker_total_busy_duration(0)
     }
 
-    /// The shard that a producer's or consumer's handle leads to.
+    /// Returns the index of the shard that has this mailbox, as found in a producer or consumer handle.
     pub fn shard_with(&self, mailbox: &Mailbox) -> Option<usize> {
         self.inner.shards.iter().position(|shard| std::ptr::eq(&**shard, mailbox))
     }
 
-    /// Starts a task on the thread of shard `shard` (a `current_thread` runtime with I/O and time). `make` runs there, so
-    /// what it makes need not be `Send`.
+    /// Starts a task on the thread of shard `shard` (a `current_thread` runtime with I/O and timers). `make` runs on
+    /// that thread, so the future that it returns need not be `Send`.
     pub fn spawn_on<F>(&self, shard: usize, make: impl FnOnce() -> F + Send + 'static)
     where
         F: Future<Output = ()> + 'static,
@@ -382,19 +392,22 @@ impl Broker {
             .post(Command::Spawn(Box::new(move || Box::pin(make()) as Pin<Box<dyn Future<Output = ()>>>)));
     }
 
-    /// Bytes that wait for sockets, over all connections.
+    /// Returns the number of bytes waiting to be written to sockets, over all connections.
     pub fn outbound_bytes(&self) -> usize {
         self.inner.outbound.used_bytes()
     }
 
-    /// One for each connection.
+    /// Creates the outbox for a new connection.
     pub fn new_outbox(&self) -> Arc<Outbox> {
         let id = self.inner.next_outbox.fetch_add(1, Ordering::Relaxed);
         Arc::new(Outbox::new(id, self.inner.outbound.clone()))
     }
 
-    /// Finds (or becomes) the owner of the topic. `TopicNotFound` when the namespace does not exist; `TooManyRequests`; `NotAllowed`
-    /// for a coordinator of transactions that no other broker has, where there are none.
+    /// Finds the owner of the topic, acquiring its bundle if necessary.
+    ///
+    /// # Errors
+    /// `TopicNotFound` if the namespace does not exist; `TooManyRequests`; `NotAllowed` for a transaction coordinator
+    /// if transactions are disabled here and no other broker owns it.
     pub async fn lookup(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
         let found = self.find(topic, Choice::Open).await?;
         let Some(listener) = &self.listener else { return Ok(found) };
@@ -402,7 +415,8 @@ impl Broker {
         found.through(listener).ok_or_else(|| BrokerError::new(BrokerErrorKind::ServiceNotReady, missing()))
     }
 
-    /// The same where another broker has chosen this one: only an isolation policy keeps it from taking a bundle that nobody has.
+    /// Like [`Self::lookup`], after another broker has chosen this one: only an isolation policy keeps it from taking
+    /// an unowned bundle.
     pub async fn lookup_as_chosen(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
         self.find(topic, Choice::Made).await
     }
@@ -412,13 +426,13 @@ impl Broker {
             return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, "too many concurrent lookup requests"));
         };
         if is_coordinator(topic) && !self.has_transactions() {
-            // Not owned by the question, so that a broker that has transactions may take it.
+            // The lookup must not acquire the bundle, so that a broker with transactions enabled can take it.
             let other = self.other_owner_of(topic).await?;
             let none = || BrokerError::new(BrokerErrorKind::NotAllowed, NO_TRANSACTIONS);
             return other.map(|other| Lookup::at(&other)).ok_or_else(none);
         }
         let config = &self.inner.config;
-        // Who has the bundles of a namespace that is being deleted gives them up, and nobody is to take them again.
+        // The bundles of a namespace that is being deleted are being released, and must not be acquired again.
         self.growing_namespace_of(topic).await?;
         let (_, owner) = self.owner_by(topic, choice).await?;
         Ok(match owner {
@@ -429,15 +443,16 @@ impl Broker {
                 web_service_url_tls: config.web_service_url_tls.clone(),
                 authoritative: true,
                 local: true,
-                // Clients of a node that is alone stay with the address that they used.
+                // Clients of a standalone broker keep using the address that they connected to.
                 listeners: Some(config.listeners.clone()).filter(|known| !known.is_empty() || !config.founds_cluster),
             },
             Owner::Other(other) => Lookup::at(&other),
         })
     }
 
-    /// Number of partitions; 0 for a topic that is not partitioned, or may come into being as such on first use.
-    /// `auto_create` as the client's `metadata_auto_creation_enabled`. `TopicNotFound` otherwise.
+    /// Returns the number of partitions: 0 for a non-partitioned topic, or for one that may be auto-created as such.
+    /// `auto_create` is the client's `metadata_auto_creation_enabled`. Fails with `TopicNotFound` if the topic neither
+    /// exists nor may be created.
     pub async fn partitions(&self, topic: &TopicName, auto_create: bool) -> Result<u32, BrokerError> {
         let namespace = self.namespace_of(topic).await?;
         if topic.is_partition() {
@@ -464,12 +479,15 @@ impl Broker {
                 if self.inner.tenancy.create_partitioned(topic, &metadata).await? {
                     return Ok(partitions);
                 }
-                // Somebody else was faster.
+                // A concurrent request created the topic first.
                 Ok(self.inner.tenancy.partitioned(topic).await?.map_or(0, |metadata| metadata.partitions))
             }
         }
     }
 
+    /// Attaches a producer to a topic, after checking or registering its schema. The topic is created if auto-creation
+    /// is allowed. If the producer name is held by a dead connection, that connection is closed and the request is
+    /// retried.
     pub async fn create_producer(
         &self,
         request: NewProducer,
@@ -484,7 +502,7 @@ impl Broker {
                 ProducerOutcome::Created(handle, created) => {
                     return Ok((handle, ProducerCreated { schema_version, ..created }));
                 }
-                // A dead connection is closed by the question, and its producers with it.
+                // The liveness check closes a dead connection, and its producers with it.
                 ProducerOutcome::NameTaken { request: again, by, error } => {
                     if by.is_alive(self.inner.config.connection_liveness_check_timeout).await {
                         return Err(error);
@@ -495,6 +513,8 @@ impl Broker {
         }
     }
 
+    /// Attaches a consumer to a subscription, after checking its schema. If a consumer on a dead connection is in the
+    /// way, that connection is closed and the request is retried.
     pub async fn subscribe(&self, request: NewConsumer) -> Result<ConsumerHandle, BrokerError> {
         let topic = request.topic.clone();
         check_holds_messages(&topic)?;
@@ -516,7 +536,7 @@ impl Broker {
             let keys = same.key_shared.clone();
             let ask = |reply| TopicRequest::Rival { subscription, sub_type, keys, reply };
             match self.ask_topic(&topic, Creation::Never, ask).await {
-                // A dead connection is closed by the question, and its consumers with it.
+                // The liveness check closes a dead connection, and its consumers with it.
                 Ok(Some(rival))
                     if rival.id() != same.outbox.id()
                         && !rival.is_alive(self.inner.config.connection_liveness_check_timeout).await =>
@@ -528,7 +548,7 @@ impl Broker {
         }
     }
 
-    /// Asks the owner of a topic, which is opened if need be.
+    /// Sends a request to the shard of a topic that this broker owns, opening the topic if necessary.
     pub(crate) async fn ask_topic<T>(
         &self,
         topic: &TopicName,
@@ -551,14 +571,15 @@ impl Broker {
             Owner::Us { term, tenure } => (term, tenure),
             Owner::Other(other) => return Err(elsewhere(topic, &other)),
         };
-        // What a crash has left of those goes with its namespace.
+        // A pending-ack log is opened as a topic only so that the deletion of its namespace can remove what a crash
+        // left behind.
         if is_pending_ack_log(topic) && !namespace.policies.deleted {
             return Err(no_messages(topic));
         }
         let may_create = match (creation, self.may_exist(topic, &namespace, creation).await?) {
             (Creation::Always, _) => true,
             (_, Existence::Allowed) => true,
-            // Brokers keep their notes there, whatever users may create.
+            // Brokers need these system topics regardless of the auto-creation policy.
             (Creation::IfAllowed, Existence::Unknown { auto }) => {
                 auto || [CHANGE_EVENTS, SNAPSHOTS].contains(&topic.local_name())
             }
@@ -572,7 +593,7 @@ impl Broker {
         Ok(Grant { term, tenure, namespace, policies, create })
     }
 
-    /// Whether the very topic is there; a non-persistent one is while it is open.
+    /// Returns whether exactly this topic exists. A non-persistent topic exists while it is open.
     pub(crate) async fn is_stored_or_open(&self, topic: &TopicName) -> Result<bool, BrokerError> {
         if topic.is_persistent() {
             return self.inner.tenancy.managed_ledger_exists(topic).await;
@@ -583,13 +604,13 @@ impl Broker {
         Ok(answer.await.unwrap_or(false))
     }
 
-    /// The open non-persistent topics of a namespace.
+    /// Returns the open non-persistent topics of a namespace.
     pub(crate) async fn passing_topics(&self, namespace: &NamespaceName) -> Vec<TopicName> {
         let found = self.ask_shards(|reply| Command::Passing { namespace: namespace.clone(), reply }).await;
         found.into_iter().flatten().collect()
     }
 
-    /// The answers of all shards, asked one after the other.
+    /// Sends a command to each shard in turn, and collects the answers.
     pub(crate) async fn ask_shards<T>(&self, command: impl Fn(oneshot::Sender<T>) -> Command) -> Vec<T> {
         let mut answers = Vec::new();
         for shard in self.all_shards() {
@@ -601,7 +622,7 @@ impl Broker {
         answers
     }
 
-    /// Whether the topic is there or there may be one more in its namespace.
+    /// Succeeds if the topic already exists or its namespace may have one more topic.
     async fn check_room_for_topic(&self, topic: &TopicName, namespace: &Namespace) -> Result<(), BrokerError> {
         // The partitions of a partitioned topic were counted when it was created.
         let Some(_) = self.max_topics(topic, namespace) else { return Ok(()) };
@@ -613,7 +634,7 @@ impl Broker {
         self.check_room_for_topics(topic, namespace, 1).await
     }
 
-    /// Whether `more` topics may come into being beside the present ones of the namespace: `TooManyRequests`.
+    /// Fails with `TooManyRequests` if `more` additional topics would exceed the namespace's topic limit.
     pub(crate) async fn check_room_for_topics(
         &self,
         topic: &TopicName,
@@ -629,13 +650,13 @@ impl Broker {
         Ok(())
     }
 
-    /// The limit that holds for the topic, if there is one.
+    /// Returns the namespace's topic limit, if there is one and it applies to this topic.
     fn max_topics(&self, topic: &TopicName, namespace: &Namespace) -> Option<u32> {
         let max = namespace.policies.max_topics_per_namespace.or(self.settings().max_topics_per_namespace);
         max.filter(|max| *max > 0 && topic.namespace().tenant() != HEARTBEAT_TENANT && !is_system(topic))
     }
 
-    /// Whether the topic may be opened under that name.
+    /// Checks the name against the partitioned-topic metadata, to decide whether a topic may be opened under it.
     async fn may_exist(
         &self,
         topic: &TopicName,
@@ -654,7 +675,7 @@ impl Broker {
                     if topic.is_persistent() { BrokerErrorKind::NotAllowed } else { BrokerErrorKind::TopicNotFound };
                 Err(BrokerError::new(kind, message))
             }
-            // There are statistics and subscriptions of its partitions, none of itself.
+            // Only the partitions have statistics and subscriptions, not the partitioned topic itself.
             (Some(_), None) if creation == Creation::Never => Err(topic_not_found(topic)),
             (Some(_), None) => {
                 let message =
@@ -664,7 +685,7 @@ impl Broker {
         }
     }
 
-    /// Whether topics come into being on first use, and with how many partitions.
+    /// Returns whether topics are auto-created on first use, and with how many partitions.
     fn auto_creation(&self, namespace: &Namespace) -> (bool, Option<u32>) {
         let config = self.settings();
         let (mut allowed, mut topic_type) = (config.allow_auto_topic_creation, config.auto_topic_creation_type);
@@ -693,7 +714,7 @@ impl Broker {
         }
     }
 
-    /// The same for a topic that is to come into being: in a namespace that is being deleted none does.
+    /// Like [`Self::namespace_of`], for a topic that is to be created: fails if the namespace is being deleted.
     pub(crate) async fn growing_namespace_of(&self, topic: &TopicName) -> Result<Arc<Namespace>, BrokerError> {
         let namespace = self.namespace_of(topic).await?;
         if namespace.policies.deleted {
@@ -702,18 +723,18 @@ impl Broker {
         Ok(namespace)
     }
 
-    /// Whether it is the namespace by which this broker checks itself.
+    /// Returns whether this is the heartbeat namespace that this broker uses for its health check.
     pub(crate) fn is_heartbeat(&self, name: &NamespaceName) -> bool {
         name.tenant() == HEARTBEAT_TENANT && name.local_name() == self.config().broker_id
     }
 
-    /// That another broker serves the topic, if one does. Nobody comes to own it by this question.
+    /// Returns the redirect error if another broker owns the topic. Never acquires the bundle.
     pub(crate) async fn other_owner(&self, topic: &TopicName) -> Result<Option<BrokerError>, BrokerError> {
         Ok(self.other_owner_of(topic).await?.map(|other| elsewhere(topic, &other)))
     }
 
     async fn other_owner_of(&self, topic: &TopicName) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
-        // Without a namespace there is no owner, either.
+        // A namespace that does not exist has no owner.
         let Some(namespace) = self.inner.tenancy.namespace(&topic.namespace()).await? else { return Ok(None) };
         let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
         self.inner.ownership.other_owner(&bundle).await
@@ -737,7 +758,7 @@ fn check_holds_messages(topic: &TopicName) -> Result<(), BrokerError> {
 }
 
 fn no_messages(topic: &TopicName) -> BrokerError {
-    BrokerError::new(BrokerErrorKind::NotAllowed, format!("the name {topic} is kept for a log of transactions"))
+    BrokerError::new(BrokerErrorKind::NotAllowed, format!("the name {topic} is reserved for a transaction log"))
 }
 
 pub(crate) fn limits(config: &BrokerConfig) -> TenancyLimits {
@@ -749,13 +770,13 @@ pub(crate) fn limits(config: &BrokerConfig) -> TenancyLimits {
     }
 }
 
-/// How many threads own topics.
+/// Returns the number of shard threads.
 fn shards(config: &BrokerConfig) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     config.shards.unwrap_or(cores).clamp(1, 64)
 }
 
-/// Whether a request may bring its topic into being.
+/// Whether a request may create its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Creation {
     Never,
@@ -763,11 +784,11 @@ pub(crate) enum Creation {
     Always,
 }
 
-/// What the names alone say about a topic.
+/// What can be told about a topic's existence from its name and the partitioned-topic metadata.
 enum Existence {
-    /// A partition of a partitioned topic: created on first use.
+    /// The topic is a partition of a partitioned topic, and is created on first use.
     Allowed,
-    /// Only its managed ledger can tell; `auto`: it may come into being.
+    /// Only the topic's managed ledger can tell. `auto` is true if the topic may be auto-created.
     Unknown { auto: bool },
 }
 

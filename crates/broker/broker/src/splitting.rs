@@ -1,5 +1,7 @@
-//! How a bundle is split. Its owner takes the parts before anybody knows of them, so no topic is open at two brokers; the new
-//! boundaries are the commit; then the whole is unloaded.
+//! Bundle splitting.
+//!
+//! The owner acquires the new bundles before any other broker knows of them, so no topic is ever open on two brokers.
+//! Storing the new boundaries commits the split. The parent bundle is unloaded afterwards.
 
 use broker_types::{BrokerError, BrokerErrorKind, Bundle, Bundles};
 use policies::{LocalPolicies, Policies};
@@ -10,18 +12,19 @@ use topics::Moving;
 
 use crate::serving::Broker;
 
-/// Where a bundle is split.
+/// Selects where a bundle is split.
 #[derive(Clone, Debug)]
 pub enum Cut {
     InTheMiddle,
-    /// So that both parts have as many topics.
+    /// At the hash that gives both parts the same number of topics.
     BetweenTopics,
-    /// At those of these hashes that lie inside of it.
+    /// At each of these hashes that lies inside the bundle.
     At(Vec<u32>),
 }
 
 impl Broker {
-    /// Nothing changes where there is no place to cut. The parts stay here unless `unload`. Errors as [`Self::unload_bundle`].
+    /// Splits a bundle. Nothing changes if there is no valid split point. The new bundles stay on this broker unless
+    /// `unload` is set. Fails like [`Self::unload_bundle`].
     pub async fn split_bundle(
         &self,
         namespace: &NamespaceName,
@@ -47,10 +50,10 @@ impl Broker {
             return Ok(());
         }
         let (broker, namespace, (reply, done)) = (self.clone(), namespace.clone(), oneshot::channel());
-        // Its own task: who asked may go away half-way.
+        // This runs in its own task, because the caller may be cancelled half-way.
         self.spawn_on(0, move || async move {
             let ownership = &broker.inner().ownership;
-            // What was not ours is placed as any bundle that nobody has.
+            // If this broker did not own the parent, the parts are released and placed like any unowned bundle.
             let was_ours = matches!(ownership.ours(&bundle), Ok(Some(_)));
             let _move = (!unload).then(|| broker.begin_move(Moving::Bundle(bundle.clone())));
             let split = broker.commit_split(&namespace, &bundle, &parts).await;
@@ -91,7 +94,7 @@ impl Broker {
         };
         self.inner().tenancy.update_local_policies(namespace, &split).await?;
         tracing::info!(%bundle, parts = parts.len(), "bundle split");
-        // Tools and brokers of the original read this copy.
+        // Pulsar's tools and brokers read this copy of the boundaries.
         let now = self.known_namespace(namespace).await?.bundles.data();
         let copy = |policies: &mut Policies| {
             policies.bundles = Some(now.clone());
@@ -100,7 +103,8 @@ impl Broker {
         self.update_namespace(namespace, copy).await
     }
 
-    /// A broker that hears of a split late may have taken the whole after its owner had let it go.
+    /// Unloads owned bundles that have been split. A broker that learns of a split late may have acquired the parent
+    /// after its owner released it.
     pub(crate) async fn give_up_split_bundles(&self, name: &NamespaceName) -> Result<(), BrokerError> {
         for bundle in self.inner().ownership.owned_in(name.as_str()) {
             if self.inner().tenancy.namespace(name).await?.is_some_and(|now| now.bundles.divide(&bundle)) {
@@ -111,14 +115,14 @@ impl Broker {
         Ok(())
     }
 
-    /// The range of the bundle with the most topics. `NotFound`.
+    /// Returns the range of the bundle with the most topics. Fails with `NotFound`.
     pub async fn largest_bundle(&self, namespace: &NamespaceName) -> Result<String, BrokerError> {
         let (known, topics) = (self.known_namespace(namespace).await?, self.all_topics(namespace).await?);
         let size = |bundle: &Bundle| topics.iter().filter(|topic| bundle.covers(topic)).count();
         Ok(known.bundles.all(namespace.as_str()).max_by_key(size).expect("a namespace has a bundle").range())
     }
 
-    /// Those that are stored, and the non-persistent ones that are open here.
+    /// Returns the stored topics of a namespace, and the non-persistent ones that are open on this broker.
     pub(crate) async fn all_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
         let mut topics = self.inner().tenancy.persistent_topics(namespace).await?;
         topics.extend(self.passing_topics(namespace).await);

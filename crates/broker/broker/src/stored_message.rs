@@ -1,4 +1,4 @@
-//! A stored entry as operators look at it.
+//! A stored entry, decoded for the admin API (peek, examine, get message by id).
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
@@ -8,30 +8,30 @@ use pulsar_proto::compression::decompress;
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
 
-/// An entry taken apart.
+/// A stored entry, decoded into metadata and payload.
 #[derive(Clone, Debug)]
 pub struct StoredMessage {
     pub position: Position,
     pub metadata: MessageMetadata,
-    /// Unix milliseconds by the broker's clock.
+    /// The broker's timestamp, in Unix milliseconds.
     pub broker_timestamp_ms: Option<u64>,
-    /// Of the entry's last message.
+    /// The message index of the entry's last message.
     pub index: Option<u64>,
-    /// Of the client's block as it is stored, but for its metadata.
+    /// Stored size of the block that the client sent, excluding its metadata.
     pub stored_bytes: usize,
-    /// Decompressed; a batch is still packed. Encrypted ones stay as they are.
+    /// The decompressed payload. A batch is not unpacked, and an encrypted payload is left as it is.
     pub payload: Bytes,
-    /// Its transaction is.
+    /// True if the entry's transaction was aborted.
     pub is_aborted: bool,
-    /// It belongs to an open transaction, or lies behind a message that does.
+    /// True if the entry belongs to an open transaction, or comes after a message that does.
     pub is_held_back: bool,
 }
 
 impl StoredMessage {
-    /// `Metadata` for an entry that cannot be understood.
+    /// Decodes an entry. Fails with `Metadata` if it is corrupt.
     pub(super) fn of(entry: &Entry, max_bytes: usize) -> Result<Self, BrokerError> {
         let damaged = |why: String| {
-            BrokerError::new(BrokerErrorKind::Metadata, format!("cannot understand entry {}: {why}", entry.position))
+            BrokerError::new(BrokerErrorKind::Metadata, format!("cannot decode entry {}: {why}", entry.position))
         };
         let broker = entry.broker_metadata();
         let block = PayloadBlock::parse(entry.payload()).map_err(|error| damaged(error.to_string()))?;

@@ -1,5 +1,7 @@
-//! What the admin doors ask about subscriptions and stored messages. On a partitioned topic a request that means all of it
-//! goes to each partition; one that means a message needs a partition (`NotAllowed`).
+//! Admin operations on subscriptions and stored messages.
+//!
+//! On a partitioned topic, an operation on the whole topic goes to each partition. An operation on a single message
+//! needs a partition, and fails with `NotAllowed` otherwise.
 
 use std::collections::BTreeMap;
 
@@ -15,21 +17,22 @@ use crate::neighbours::Errand;
 use crate::serving::{Broker, Creation};
 use crate::stored_message::StoredMessage;
 
-/// Where a subscription is to be set.
+/// The target of a cursor reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResetTo {
     pub position: Position,
-    /// -1: the whole entry. Others only count where acknowledgements of single messages of a batch are kept.
+    /// The index within a batch, or -1 for the whole entry. Other values take effect only if batch index
+    /// acknowledgement is enabled.
     pub batch_index: i32,
-    /// The next message is the one behind it.
+    /// If true, delivery resumes after this message rather than with it.
     pub excluded: bool,
 }
 
-/// `subscriptionBacklogScanMaxEntries`
+/// Maximum number of entries that a backlog analysis reads (Pulsar's `subscriptionBacklogScanMaxEntries`).
 const MAX_SCANNED_ENTRIES: u64 = 10_000;
 
 impl Broker {
-    /// The partitions of a partitioned topic, or the topic itself.
+    /// Returns the partitions of a partitioned topic, or else the topic itself.
     pub(super) async fn parts(&self, topic: &TopicName) -> Result<Vec<TopicName>, BrokerError> {
         Ok(match self.partitioned_metadata(topic).await? {
             Some(metadata) => (0..metadata.partitions).map(|index| topic.partition(index)).collect(),
@@ -37,7 +40,7 @@ impl Broker {
         })
     }
 
-    /// `NotAllowed` for a partitioned topic, with the text of the operation.
+    /// Fails with `NotAllowed` and the message `refusal` if the topic is partitioned.
     async fn check_single(&self, topic: &TopicName, refusal: &str) -> Result<(), BrokerError> {
         match self.partitioned_metadata(topic).await? {
             Some(_) => Err(BrokerError::new(BrokerErrorKind::NotAllowed, refusal)),
@@ -56,7 +59,7 @@ impl Broker {
         self.ask_topic(topic, Creation::Never, ask).await
     }
 
-    /// Names, sorted; those of a partitioned topic are those of any of its partitions.
+    /// Lists the subscription names, sorted. For a partitioned topic this is the union over its partitions.
     pub async fn subscriptions(&self, topic: &TopicName) -> Result<Vec<String>, BrokerError> {
         let mut names = Vec::new();
         for part in self.parts(topic).await? {
@@ -68,7 +71,7 @@ impl Broker {
         Ok(names)
     }
 
-    /// [`Self::create_subscription_with`] without properties.
+    /// Like [`Self::create_subscription_with`], without properties.
     pub async fn create_subscription(
         &self,
         topic: &TopicName,
@@ -79,7 +82,8 @@ impl Broker {
         self.create_subscription_with(topic, subscription, start).await
     }
 
-    /// `AlreadyExists` (on a partitioned topic: on each partition). The topic comes into being if that is allowed.
+    /// Creates a subscription, and the topic too if auto-creation is allowed. Fails with `AlreadyExists` if the
+    /// subscription exists (for a partitioned topic: on every partition).
     pub async fn create_subscription_with(
         &self,
         topic: &TopicName,
@@ -107,7 +111,7 @@ impl Broker {
         error.map_or(Ok(()), Err)
     }
 
-    /// What it was created with; of a partitioned topic, those of all its partitions.
+    /// Returns a subscription's properties. For a partitioned topic, those of all partitions are merged.
     pub async fn subscription_properties(
         &self,
         topic: &TopicName,
@@ -123,7 +127,7 @@ impl Broker {
         Ok(properties)
     }
 
-    /// Replaces them. Durable on return; `SubscriptionNotFound`.
+    /// Replaces a subscription's properties. The change is durable on return. Fails with `SubscriptionNotFound`.
     pub async fn set_subscription_properties(
         &self,
         topic: &TopicName,
@@ -139,7 +143,8 @@ impl Broker {
         Ok(())
     }
 
-    /// `PreconditionFailed` with consumers unless `force`; `SubscriptionNotFound`.
+    /// Fails with `SubscriptionNotFound`, or with `PreconditionFailed` if the subscription has consumers and `force` is
+    /// not set.
     pub async fn delete_subscription(
         &self,
         topic: &TopicName,
@@ -155,7 +160,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Acknowledges everything.
+    /// Acknowledges the whole backlog of a subscription.
     pub async fn skip_all(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
         for part in self.parts(topic).await? {
             let here = self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::SkipAll { reply }).await;
@@ -164,14 +169,14 @@ impl Broker {
         Ok(())
     }
 
-    /// Acknowledges the oldest `entries` that are not acknowledged. `NotAllowed` on a partitioned topic.
+    /// Acknowledges the oldest `entries` unacknowledged entries. Fails with `NotAllowed` on a partitioned topic.
     pub async fn skip(&self, topic: &TopicName, subscription: &str, entries: u64) -> Result<(), BrokerError> {
         self.check_single(topic, "Skip messages on a partitioned topic is not allowed").await?;
         self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Skip { entries, reply }).await
     }
 
-    /// Goes to the first message published at that time (Unix milliseconds) or later; consumers are told to reconnect.
-    /// `ConsumerBusy` while somebody else moves it.
+    /// Resets the cursor to the first message published at or after `time_ms` (Unix milliseconds), and tells consumers
+    /// to reconnect. Fails with `ConsumerBusy` while another reset is in progress.
     pub async fn reset_cursor_to_time(
         &self,
         topic: &TopicName,
@@ -187,15 +192,16 @@ impl Broker {
         Ok(())
     }
 
-    /// Goes to a message; consumers are told to reconnect. `ConsumerBusy` while somebody else moves it; `NotAllowed` on a
-    /// partitioned topic.
+    /// Resets the cursor to a message, and tells consumers to reconnect. Fails with `ConsumerBusy` while another reset
+    /// is in progress, or with `NotAllowed` on a partitioned topic.
     pub async fn reset_cursor(&self, topic: &TopicName, subscription: &str, to: ResetTo) -> Result<(), BrokerError> {
         self.check_single(topic, "Reset-cursor at position is not allowed for partitioned-topic").await?;
         let to = self.seek_to(topic, to).await?;
         self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Seek { to, reply }).await
     }
 
-    /// An index inside a batch becomes the set of messages that remain.
+    /// Converts a reset target into a seek. An index inside a batch becomes the set of messages that remain to be
+    /// delivered.
     async fn seek_to(&self, topic: &TopicName, to: ResetTo) -> Result<SeekTo, BrokerError> {
         let ResetTo { position, batch_index, excluded } = to;
         let single = [Position::EARLIEST, Position::LATEST].contains(&position);
@@ -212,8 +218,11 @@ impl Broker {
         })
     }
 
-    /// `AlreadyExists` if there is nothing to expire or it is being done; `SubscriptionNotFound`. By position it is
-    /// `NotAllowed` on a partitioned topic.
+    /// Expires messages of a subscription.
+    ///
+    /// # Errors
+    /// `AlreadyExists` if there is nothing to expire or an expiry is in progress; `SubscriptionNotFound`; `NotAllowed`
+    /// for an expiry by position on a partitioned topic.
     pub async fn expire_messages(
         &self,
         topic: &TopicName,
@@ -226,7 +235,8 @@ impl Broker {
         for part in self.parts(topic).await? {
             let ask = |reply| SubscriptionRequest::Expire { expiry, reply };
             let here = self.ask_subscription(&part, subscription, ask).await;
-            // By position it is one topic, whose broker is asked by the client itself.
+            // An expiry by position concerns a single topic, so the client is redirected instead of the request being
+            // forwarded.
             let Expiry::OlderThan(age) = expiry else { return here };
             let errand = || Errand::Expire { name: subscription.to_owned(), older_than_seconds: age.as_secs() };
             self.or_there(&part, here, errand).await?;
@@ -234,7 +244,7 @@ impl Broker {
         Ok(())
     }
 
-    /// [`Self::expire_messages`] on each subscription; the first error is told when all are done.
+    /// Runs [`Self::expire_messages`] on every subscription, and then returns the first error, if any.
     pub async fn expire_all_messages(&self, topic: &TopicName, expiry: Expiry) -> Result<(), BrokerError> {
         let mut error = None;
         for part in self.parts(topic).await? {
@@ -245,8 +255,8 @@ impl Broker {
         error.map_or(Ok(()), Err)
     }
 
-    /// The `n`th message that is not acknowledged, counted from 1; `None` if there are fewer. A subscription that is not there has
-    /// acknowledged none; it does not come into being by the question.
+    /// Returns the `n`th unacknowledged message, counted from 1, or `None` if there are fewer. A subscription that does
+    /// not exist is treated as having acknowledged nothing, and is not created.
     pub async fn peek(
         &self,
         topic: &TopicName,
@@ -264,13 +274,14 @@ impl Broker {
         self.stored_message(topic, entry).await
     }
 
-    /// `None` if it is not (or no longer) there.
+    /// Returns the message at a position, or `None` if it does not exist (any more).
     pub async fn message(&self, topic: &TopicName, position: Position) -> Result<Option<StoredMessage>, BrokerError> {
         let entry = self.read_entry(topic, EntryChoice::At(position)).await?;
         self.stored_message(topic, entry).await
     }
 
-    /// The `n`th message of all, counted from 1 from the oldest or the newest one. `PreconditionFailed` without any.
+    /// Returns the `n`th stored message, counted from 1 from the oldest or the newest. Fails with `PreconditionFailed`
+    /// if the topic is empty.
     pub async fn examine_message(
         &self,
         topic: &TopicName,
@@ -297,7 +308,7 @@ impl Broker {
         topic: &TopicName,
         entry: Option<Entry>,
     ) -> Result<Option<StoredMessage>, BrokerError> {
-        // Producers may send more than that before compression.
+        // A message may exceed the maximum message size before compression.
         let max_bytes = self.config().max_message_bytes * 8;
         let Some(entry) = entry else { return Ok(None) };
         let mut message = StoredMessage::of(&entry, max_bytes)?;
@@ -309,19 +320,20 @@ impl Broker {
         Ok(Some(message))
     }
 
-    /// The first message published at that time (Unix milliseconds) or later; where the next one will lie, if there is none.
+    /// Returns the position of the first message published at or after `at_ms` (Unix milliseconds). If there is none,
+    /// returns the position of the next message to be published.
     pub async fn message_id_by_time(&self, topic: &TopicName, at_ms: u64) -> Result<Position, BrokerError> {
         let refusal = "Get message ID by timestamp on a partitioned topic is not allowed, please try do it on specific topic partition";
         self.check_single(topic, refusal).await?;
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::FindPublished { at_ms, reply }).await
     }
 
-    /// (-1,-1) when there is none.
+    /// Returns the id of the topic's last message, or (-1,-1) if there is none.
     pub async fn last_message_id(&self, topic: &TopicName) -> Result<LastMessageId, BrokerError> {
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::LastMessageId { reply }).await
     }
 
-    /// Counts what a backlog holds from a position on, at most its first 10 000 entries, by reading it.
+    /// Reads a backlog from a position on, at most 10 000 entries, and counts what it contains.
     pub async fn analyze_backlog(
         &self,
         topic: &TopicName,
@@ -335,7 +347,8 @@ impl Broker {
         self.ask_subscription(topic, subscription, ask).await
     }
 
-    /// What is stored of a topic, without opening it; `TopicNotFound`. Of a partitioned one, of each partition there is.
+    /// Returns a topic's stored metadata without opening it; for a partitioned topic, that of each existing partition.
+    /// Fails with `TopicNotFound`.
     pub async fn stored_info(&self, topic: &TopicName) -> Result<StoredTopicInfo, BrokerError> {
         let tenancy = &self.inner().tenancy;
         if self.partitioned_metadata(topic).await?.is_none() {
@@ -348,7 +361,8 @@ impl Broker {
         Ok(StoredTopicInfo { partitions: Some(partitions), ..StoredTopicInfo::default() })
     }
 
-    /// Deletes ledgers that are consumed and that retention does not keep, now and not within a second.
+    /// Deletes consumed ledgers that retention does not keep, immediately rather than with the next periodic check
+    /// (within a second).
     pub async fn trim_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         for part in self.parts(topic).await? {
             let ask = |reply| TopicRequest::Trim { kept: Kept::Retained, reply };
@@ -358,8 +372,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Acknowledges everything on all subscriptions, and deletes what is stored, whatever retention says. The ledger that takes the
-    /// messages stays, with what is in it, and so does a compacted one.
+    /// Acknowledges everything on all subscriptions and deletes the stored messages, regardless of retention. The
+    /// ledger that is being written is kept with its contents, and so is a compacted ledger.
     pub async fn truncate_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         check_not_of_system(topic, "Truncation")?;
         for part in self.parts(topic).await? {
@@ -373,7 +387,7 @@ impl Broker {
         let names = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Subscriptions { reply }).await?;
         for name in names {
             match self.ask_subscription(topic, &name, |reply| SubscriptionRequest::SkipAll { reply }).await {
-                // It has gone meanwhile, and holds nothing back.
+                // The subscription was deleted in the meantime, so it retains nothing.
                 Err(error) if error.kind == BrokerErrorKind::SubscriptionNotFound => {}
                 result => result?,
             }
@@ -383,15 +397,15 @@ impl Broker {
         self.ask_topic(topic, Creation::Never, ask).await
     }
 
-    /// Ends the topic for good; answers with its last entry, entry -1 if there is none. Durable on return; idempotent.
-    /// `NotAllowed` for a partitioned topic.
+    /// Terminates the topic permanently, and returns its last position (entry -1 if it has none). Durable on return,
+    /// and idempotent. Fails with `NotAllowed` for a partitioned topic.
     pub async fn terminate_topic(&self, topic: &TopicName) -> Result<Position, BrokerError> {
         check_not_of_system(topic, "Termination")?;
         self.check_single(topic, "Termination of a partitioned topic is not allowed").await?;
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Terminate { reply }).await
     }
 
-    /// Ends each partition, in order; `TopicNotFound` if it is not partitioned.
+    /// Terminates each partition in order. Fails with `TopicNotFound` if the topic is not partitioned.
     pub async fn terminate_partitions(&self, topic: &TopicName) -> Result<Vec<Position>, BrokerError> {
         let Some(metadata) = self.partitioned_metadata(topic).await? else {
             return Err(topic_not_found(topic));
@@ -408,7 +422,7 @@ impl Broker {
     }
 }
 
-/// A position as the admin REST writes it.
+/// A position in the JSON form of the admin REST API.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct End {
@@ -416,14 +430,14 @@ struct End {
     entry_id: i64,
 }
 
-/// A bit set of `first..end`.
+/// Returns a bit set in which the bits `first..end` are set.
 fn bits(first: u32, end: u32) -> Box<[i64]> {
     let mut words = vec![0u64; end.div_ceil(64) as usize];
     (first..end).for_each(|bit| words[bit as usize / 64] |= 1 << (bit % 64));
     words.into_iter().map(|word| word as i64).collect()
 }
 
-/// Brokers could not go on with their policies or transactions.
+/// Refuses an operation on a system topic, because it would break topic policies or transactions.
 fn check_not_of_system(topic: &TopicName, what: &str) -> Result<(), BrokerError> {
     if broker_types::is_system(topic) {
         return Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("{what} of a system topic is not allowed")));

@@ -1,4 +1,4 @@
-//! The numbers of all open topics, a portion at a time: in between, shards and whoever asks do their other work.
+//! Collects statistics of all open topics in batches, so that the shards and the caller can do other work in between.
 
 use std::collections::BTreeMap;
 
@@ -9,32 +9,33 @@ use topics::stats::{MetricsDetail, Publishes, Survey, TopicLoad, TopicMetrics};
 
 use crate::serving::Broker;
 
-/// A topic with a few clients takes its shard some microseconds.
+/// Number of topics per batch. A topic with a few clients costs its shard a few microseconds.
 const PORTION_TOPICS: usize = 128;
 
-/// Some topics of one shard. Those that are closed before they are looked at are left out.
+/// A batch of open topics of one shard. Topics that close before the batch is read are skipped.
 pub struct Portion {
     shard: usize,
     keys: Vec<u64>,
 }
 
-/// Where topics belong.
+/// The namespace, bundle and domain by which topics are grouped.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TopicGroup {
     pub namespace: String,
-    /// As `0xlow_0xhigh`.
+    /// The bundle's range, as `0xlow_0xhigh`.
     pub bundle: String,
     pub domain: &'static str,
 }
 
 impl Portion {
+    /// Returns the number of topics in the batch.
     pub fn count(&self) -> usize {
         self.keys.len()
     }
 }
 
 impl Broker {
-    /// Each once, in no order.
+    /// Lists every open topic once, in batches and in no particular order.
     pub async fn open_topics(&self) -> Vec<Portion> {
         let mut portions = Vec::new();
         for (shard, mailbox) in self.all_shards().iter().enumerate() {
@@ -47,14 +48,14 @@ impl Broker {
         portions
     }
 
-    /// The same by where they belong.
+    /// Like [`Self::open_topics`], grouped by namespace, bundle and domain.
     pub async fn open_topics_in_groups(&self) -> Result<BTreeMap<TopicGroup, Vec<Portion>>, BrokerError> {
         let mut groups: BTreeMap<TopicGroup, Vec<Portion>> = BTreeMap::new();
         for portion in self.open_topics().await {
             let shard = portion.shard;
             for (key, topic) in self.look_at(portion, |survey, key| Some((key, survey.name(key)?))).await {
                 let bundle = match self.bundle_of(&topic).await {
-                    // Its namespace has gone meanwhile.
+                    // The topic's namespace was deleted in the meantime.
                     Err(error) if error.kind == BrokerErrorKind::TopicNotFound => continue,
                     bundle => bundle?,
                 };
@@ -70,15 +71,17 @@ impl Broker {
         Ok(groups)
     }
 
+    /// Returns the metrics of each topic in a batch.
     pub async fn metrics_of(&self, portion: Portion, detail: MetricsDetail) -> Vec<TopicMetrics> {
         self.look_at(portion, move |survey, key| survey.metrics(key, detail)).await
     }
 
+    /// Returns the load of each topic in a batch.
     pub async fn loads_of(&self, portion: Portion) -> Vec<TopicLoad> {
         self.look_at(portion, |survey, key| survey.load(key)).await
     }
 
-    /// To any topic.
+    /// Returns the publish statistics, summed over all topics.
     pub async fn publishes(&self) -> Publishes {
         let mut all = Publishes::default();
         for shard in
@@ -95,7 +98,8 @@ impl Broker {
         portion: Portion,
         look: impl Fn(&Survey<'_>, u64) -> Option<T> + Send + 'static,
     ) -> Vec<T> {
-        // A shard on the same core may answer before it is waited for.
+        // Yield explicitly: a shard on the same core may answer before the reply is awaited, and this task would then
+        // never yield.
         tokio::task::yield_now().await;
         let (reply, answer) = oneshot::channel();
         self.all_shards()[portion.shard].post(Command::Survey(Box::new(move |survey| {

@@ -1,4 +1,4 @@
-//! Lists of topics whose names match a pattern, and how they change.
+//! Lists the topics whose names match a pattern, and watches such lists for changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,18 +13,19 @@ use tokio::time::{Instant, timeout_at};
 use crate::admin::TopicsMode;
 use crate::serving::Broker;
 
-/// What a compiled pattern may take, in bytes. Patterns come from strangers.
+/// Memory limit for a compiled pattern, in bytes. Patterns come from untrusted clients.
 const MAX_PATTERN_MEMORY: usize = 1 << 20;
 
-/// Changes are gathered for a millisecond for each so many topics that a watcher has: ten times what their hash takes.
+/// A watcher collects changes for one millisecond per this many topics, which is ten times what hashing their names
+/// takes.
 const TOPICS_PER_GATHERING_MS: usize = 1000;
 
-/// A regular expression for the whole of `tenant/namespace/topic`: without domain, and without the index of a partition.
+/// A regular expression that must match all of `tenant/namespace/topic`, without the domain and the partition suffix.
 #[derive(Clone, Debug)]
 pub struct TopicPattern(Regex);
 
 impl TopicPattern {
-    /// A pattern may begin with a domain, which does not count. `InvalidArgument`.
+    /// Compiles a pattern, ignoring a leading domain. Fails with `InvalidArgument`.
     pub fn parse(pattern: &str) -> Result<Self, BrokerError> {
         let shortened = pattern.split("://").nth(1).unwrap_or(pattern);
         let whole = format!(r"\A(?:{})\z", without_quotes(shortened));
@@ -34,6 +35,7 @@ impl TopicPattern {
         })
     }
 
+    /// Returns whether the topic's base name matches. Transaction logs never match.
     pub fn matches(&self, topic: &TopicName) -> bool {
         let base = topic.partitioned_topic();
         let name = base.as_str();
@@ -43,7 +45,7 @@ impl TopicPattern {
     }
 }
 
-/// `\Q…\E` quotes what is between them; the library does not know it.
+/// Replaces `\Q…\E` quoting, which the `regex` crate does not support, with escaped text.
 fn without_quotes(pattern: &str) -> String {
     let mut parts = pattern.split(r"\Q");
     let mut plain = parts.next().unwrap_or_default().to_owned();
@@ -55,14 +57,14 @@ fn without_quotes(pattern: &str) -> String {
     plain
 }
 
-/// What has changed since the last look.
+/// The topics that were created and deleted since the previous notification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicListChange {
     pub new: Vec<String>,
     pub deleted: Vec<String>,
 }
 
-/// Follows the stored topics of a namespace that match a pattern, system topics included.
+/// Watches the stored topics of a namespace that match a pattern, including system topics.
 pub struct TopicWatcher {
     broker: Broker,
     namespace: NamespaceName,
@@ -76,14 +78,16 @@ impl TopicWatcher {
         &self.namespace
     }
 
-    /// Full names, sorted.
+    /// Returns the full names of the matching topics, sorted.
     pub fn topics(&self) -> impl Iterator<Item = &str> {
         self.topics.iter().map(String::as_str)
     }
 
-    /// Resolves when something has changed; `None` when the broker stops. A change is only lost when the future is dropped.
+    /// Resolves when the list has changed, or with `None` when the broker stops. Not cancel-safe: a change is lost only
+    /// if the future is dropped.
     ///
-    /// Who tells of a change goes through all topics for their hash, so the more they are, the longer changes are gathered.
+    /// The caller hashes all topic names for each notification, so the more topics there are, the longer changes are
+    /// collected.
     pub async fn changed(&mut self) -> Option<TopicListChange> {
         let mut flipped = BTreeSet::new();
         while flipped.is_empty() {
@@ -104,7 +108,7 @@ impl TopicWatcher {
         Some(TopicListChange { new, deleted })
     }
 
-    /// `flipped`: the topics that are there and were not, or the other way round.
+    /// Applies a metadata event. `flipped` collects the topics that have appeared or disappeared.
     async fn take(&mut self, event: Event, flipped: &mut BTreeSet<String>) {
         let flip = |topic: String| {
             if !flipped.remove(&topic) {
@@ -131,10 +135,10 @@ impl TopicWatcher {
         }
     }
 
-    /// The topic whose node this is, if it matches.
+    /// Returns the topic that a metadata path belongs to, if it matches the pattern.
     fn topic_of(&self, path: &str) -> Option<TopicName> {
         let node = path.strip_prefix(&stored_path(&self.namespace))?.strip_prefix('/')?;
-        // Cursors lie below.
+        // Deeper nodes are cursors.
         let local = if node.contains('/') { None } else { decode_form(node) }?;
         let topic = TopicName::of(Domain::Persistent, &self.namespace, &local).ok()?;
         self.pattern.matches(&topic).then_some(topic)
@@ -156,8 +160,8 @@ impl Broker {
         Ok(matching.map(ToString::to_string).collect())
     }
 
-    /// [`Broker::topics`] without those of the brokers, as far as they match. None in a namespace that is not there: clients would ask
-    /// again and again otherwise.
+    /// Like [`Broker::topics`], without system topics and filtered by `pattern`. A missing namespace gives an empty
+    /// list, because clients would keep retrying after an error.
     pub async fn matching_topics(
         &self,
         namespace: &NamespaceName,
@@ -174,13 +178,13 @@ impl Broker {
         Ok(topics)
     }
 
-    /// Begins to follow the topics of a namespace, which need not be there yet.
+    /// Starts watching the topics of a namespace, which need not exist yet.
     pub async fn watch_topics(
         &self,
         namespace: &NamespaceName,
         pattern: TopicPattern,
     ) -> Result<TopicWatcher, BrokerError> {
-        // Before the list: what comes in between is seen twice rather than not at all.
+        // Watch before listing, so that a change in between is seen twice rather than missed.
         let watch = self.inner().tenancy.watch_below(&stored_path(namespace));
         let topics = self.stored_matching(namespace, &pattern).await?;
         Ok(TopicWatcher { broker: self.clone(), namespace: namespace.clone(), pattern, watch, topics })

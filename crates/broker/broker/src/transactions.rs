@@ -1,4 +1,4 @@
-//! Transactions: the coordinators that this broker has, and topics that take part.
+//! Transactions: the coordinators that run on this broker, and their connection to the participating topics.
 
 mod announcing;
 mod coordinating;
@@ -28,26 +28,27 @@ use crate::serving::{Broker, elsewhere};
 
 pub use self::looking::{ActiveTransaction, CoordinatorStats};
 
-/// How often open topics hear which transactions are over, so that they abort what came too late for its end.
+/// How often open topics are told which transactions have ended, so that they abort messages that arrived after the
+/// end.
 const ROUND: Duration = Duration::from_secs(2);
 
-/// In every so many of those rounds coordinators are looked for that nobody runs.
+/// Once in this many intervals, the broker looks for coordinators that no broker runs.
 const RESUME_ROUNDS: u64 = 3;
 
-/// So many requests wait for a coordinator before those who ask wait themselves.
+/// Capacity of a coordinator's request queue. When it is full, callers wait.
 const MAX_WAITING: usize = 1000;
 
-/// The coordinators that run here, by id.
+/// The transaction coordinators that run on this broker, by id.
 #[derive(Default)]
 pub(crate) struct Coordinators {
     running: Mutex<HashMap<u64, mpsc::Sender<Asked>>>,
-    /// One begins at a time.
+    /// Ensures that only one coordinator starts at a time.
     beginning: tokio::sync::Mutex<()>,
     begun: Notify,
     given_out: Mutex<GivenOut>,
     /// Topics whose snapshot this broker has written.
     announced: Mutex<HashSet<TopicName>>,
-    /// The ways to other brokers that have participants, by their addresses in clear and with TLS.
+    /// Clients for the other brokers that serve participants, keyed by their plaintext and TLS addresses.
     others: Mutex<HashMap<(String, Option<String>), client::Client>>,
 }
 
@@ -56,7 +57,7 @@ impl Coordinators {
         self.running.lock().get(&id).is_some_and(|running| !running.is_closed())
     }
 
-    /// `None`: it does not run here, or has ended without an answer.
+    /// Sends a command to a coordinator. Returns `None` if it does not run on this broker or stopped without answering.
     async fn ask<T>(&self, id: u64, ask: impl FnOnce(oneshot::Sender<T>) -> Asked) -> Option<T> {
         let running = self.running.lock().get(&id).cloned()?;
         let (reply, answer) = oneshot::channel();
@@ -65,19 +66,19 @@ impl Coordinators {
     }
 }
 
-/// The topic whose partitions stand for coordinators.
+/// Returns the partitioned topic that has one partition for each transaction coordinator.
 pub fn coordinators_topic() -> TopicName {
-    TopicName::parse("persistent://pulsar/system/transaction_coordinator_assign").expect("it is a name")
+    TopicName::parse("persistent://pulsar/system/transaction_coordinator_assign").expect("the topic name is valid")
 }
 
 fn log_of(coordinator: u64) -> TopicName {
-    TopicName::parse(&format!("persistent://pulsar/system/__transaction_log_{coordinator}")).expect("it is a name")
+    TopicName::parse(&format!("persistent://pulsar/system/__transaction_log_{coordinator}")).expect("the topic name is valid")
 }
 
-/// Why a coordinator does not do what it is asked for.
+/// The reason why a request to a coordinator failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CoordinatorError {
-    /// Whoever asks has to look it up again.
+    /// The coordinator does not run on this broker. The client must look it up again.
     #[error("{0}")]
     NotHere(String),
     #[error(transparent)]
@@ -85,22 +86,24 @@ pub enum CoordinatorError {
 }
 
 impl Broker {
-    /// Whether clients find coordinators here.
+    /// Returns whether transactions are enabled on this broker.
     pub fn has_transactions(&self) -> bool {
         self.config().transactions.is_some()
     }
 
-    /// False if no coordinator has given out the id. Only a broker that is alone can know that.
+    /// Returns false if no coordinator has issued the id. Only a standalone broker can know that; any other returns
+    /// true.
     pub fn may_have_transaction(&self, id: TxnId) -> bool {
         !self.config().founds_cluster || self.inner().coordinators.given_out.lock().may_have(id)
     }
 
-    /// How many the cluster has.
+    /// Returns the number of transaction coordinators in the cluster.
     pub async fn coordinators(&self) -> Result<u32, BrokerError> {
         Ok(self.partitioned_metadata(&coordinators_topic()).await?.map_or(0, |metadata| metadata.partitions))
     }
 
-    /// From now on there are so many at least, for clients that are built afterwards.
+    /// Raises the number of coordinators to at least `count`. Only clients that are created afterwards use the new
+    /// ones.
     pub async fn add_coordinators(&self, count: u32) -> Result<(), BrokerError> {
         let grow = |metadata: &mut PartitionedTopicMetadata| metadata.partitions = metadata.partitions.max(count);
         let topic = coordinators_topic();
@@ -108,10 +111,11 @@ impl Broker {
         changed.map(drop).ok_or_else(|| broker_types::topic_not_found(&topic))
     }
 
-    /// Sees to it that the coordinator runs here: its log is read. To be called before [`Self::ask_coordinator`].
+    /// Ensures that the coordinator runs on this broker, recovering it from its log if necessary. Call this before
+    /// [`Self::ask_coordinator`].
     ///
     /// # Errors
-    /// `NotFound`; `ServiceNotReady`: it belongs to another broker, or its log cannot be read now.
+    /// `NotFound`; `ServiceNotReady` if another broker owns the coordinator or its log cannot be read at the moment.
     pub async fn connect_coordinator(&self, id: u64) -> Result<(), BrokerError> {
         let Some(config) = &self.config().transactions else {
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, "this broker has no transactions"));
@@ -120,7 +124,7 @@ impl Broker {
         if coordinators.runs(id) {
             return Ok(());
         }
-        // A client knows the number from the topic's partitions; others must not make logs.
+        // Clients learn the number of coordinators from the topic's partitions. A higher id must not create a log.
         if id >= u64::from(self.coordinators().await?) {
             return Err(BrokerError::new(BrokerErrorKind::NotFound, format!("there is no coordinator {id}")));
         }
@@ -136,31 +140,33 @@ impl Broker {
         let (running, asked) = mpsc::channel(MAX_WAITING);
         coordinators.running.lock().insert(id, running);
         coordinators.begun.notify_one();
-        // Ends with its log, which is closed with the broker's topics.
+        // The task ends when its log is closed, which happens with the broker's other topics.
         self.spawn_on(self.shard_index(&log), move || coordinating.run(asked));
         Ok(())
     }
 
-    /// Returns when what was asked for is durable, and an end everywhere.
+    /// Sends a request to a coordinator. Returns when the result is durable and, for a commit or abort, applied by all
+    /// participants.
     ///
     /// # Errors
-    /// [`CoordinatorError::NotHere`]: nobody knows what became of it.
+    /// [`CoordinatorError::NotHere`] means that the outcome is unknown.
     pub async fn ask_coordinator(&self, id: u64, what: Request) -> Result<TxnId, CoordinatorError> {
         let gone = || CoordinatorError::NotHere(format!("coordinator {id} does not run here"));
         let answer = self.inner().coordinators.ask(id, |reply| Asked::Request { what, reply }).await;
         Ok(answer.ok_or_else(gone)??)
     }
 
-    /// Sees to it that transactions end although no client comes back for them. Ends with its shard.
+    /// Keeps coordinators running, so that transactions end even if no client returns for them. Runs until its shard
+    /// stops.
     pub(crate) async fn keep_coordinators(self) {
         let mut rounds = 0u64;
         loop {
             if rounds.is_multiple_of(RESUME_ROUNDS) {
                 match self.resume_coordinators().await {
-                    // Nobody else makes a log for a broker that is alone.
+                    // No other broker creates a log for a standalone broker, so wait until a coordinator starts here.
                     Ok(0) if self.config().founds_cluster => self.inner().coordinators.begun.notified().await,
                     Err(error) if error.kind != BrokerErrorKind::ServiceNotReady => {
-                        tracing::warn!(%error, "a coordinator of transactions cannot begin, trying again");
+                        tracing::warn!(%error, "cannot start a transaction coordinator, retrying");
                     }
                     Ok(_) | Err(_) => {}
                 }
@@ -175,7 +181,7 @@ impl Broker {
         }
     }
 
-    /// Lets those begin that have a log and that no other broker has. Returns how many have a log.
+    /// Starts the coordinators that have a log and that no other broker owns. Returns how many coordinators have a log.
     async fn resume_coordinators(&self) -> Result<u32, BrokerError> {
         let (mut logs, mut failed) = (0, None);
         for id in (0..self.coordinators().await?).map(u64::from) {

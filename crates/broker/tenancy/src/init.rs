@@ -1,4 +1,4 @@
-//! What a new cluster finds in its metadata store.
+//! Cluster initialization: the metadata that a new cluster starts with.
 
 use std::sync::Arc;
 
@@ -12,23 +12,25 @@ use serde::de::DeserializeOwned;
 
 use super::{Tenancy, TenancyLimits, encode, metadata_error};
 
-/// Of a new namespace, where nobody says otherwise: so many bundles spread over the brokers of a cluster.
+/// Default number of bundles of a new namespace: enough to spread it over the brokers of a cluster.
 const BUNDLES: u32 = 16;
 
-/// A cluster that is set up for brokers to come.
+/// Describes a cluster to initialize before its brokers start.
 #[derive(Clone, Debug)]
 pub struct NewCluster {
     pub name: String,
-    /// Where it will be reached.
+    /// The URLs at which the cluster will be reachable.
     pub data: ClusterData,
-    /// Of `public/default`; `None`: 16.
+    /// Number of bundles of `public/default`. `None` means 16.
     pub default_namespace_bundles: Option<u32>,
     pub transaction_coordinators: u32,
 }
 
-/// Creates what a cluster needs before its first broker starts, besides the root of ledgers. Idempotent: what is there stays.
+/// Creates the metadata that a cluster needs before its first broker starts, except for the ledgers root. Idempotent:
+/// existing metadata is kept.
 ///
-/// `configuration` may be shared by several clusters; then their common tenants and namespaces get this one, too.
+/// Several clusters may share the `configuration` store. In that case this cluster is added to their common tenants and
+/// namespaces.
 pub async fn found_cluster(
     local: &dyn MetadataStore,
     configuration: Arc<dyn MetadataStore>,
@@ -45,7 +47,7 @@ pub async fn found_cluster(
     let tenancy = Tenancy::new(configuration, cluster.name.clone(), limits);
     let name = &cluster.name;
     tenancy.create_object(&format!("/admin/clusters/{name}"), &cluster.data).await?;
-    // Namespaces that are replicated lie in it.
+    // Replicated namespaces belong to the `global` cluster.
     tenancy.create_object("/admin/clusters/global", &ClusterData::default()).await?;
 
     let tenant = tenancy.own_tenant();
@@ -77,7 +79,7 @@ pub async fn found_cluster(
     tenancy.create_or_change(COORDINATORS, &coordinators, grow).await
 }
 
-/// The clusters that were set up in a store.
+/// Lists the clusters that were initialized in a configuration store, without `global`.
 pub async fn clusters_in(configuration: &dyn MetadataStore) -> Result<Vec<String>, BrokerError> {
     let path = "/admin/clusters";
     let mut names = configuration.children(path).await.map_err(|error| metadata_error(path, error))?;
@@ -85,10 +87,10 @@ pub async fn clusters_in(configuration: &dyn MetadataStore) -> Result<Vec<String
     Ok(names)
 }
 
-/// Each of its partitions stands for a coordinator of transactions.
+/// Metadata path of the partitioned topic that has one partition for each transaction coordinator.
 const COORDINATORS: &str = "/admin/partitioned-topics/pulsar/system/persistent/transaction_coordinator_assign";
 
-/// Where the cluster is reached.
+/// The URLs at which the cluster is reachable.
 pub struct ClusterUrls<'a> {
     pub web_service_url: &'a str,
     pub service_url: &'a str,
@@ -97,8 +99,8 @@ pub struct ClusterUrls<'a> {
 }
 
 impl Tenancy {
-    /// Creates what is missing of cluster, tenants `public` and `pulsar`, namespaces `public/default` and `pulsar/system`.
-    /// What is there is not touched.
+    /// Creates the cluster, the tenants `public` and `pulsar`, and the namespaces `public/default` and `pulsar/system`,
+    /// where they are missing. Existing ones are not changed.
     pub async fn initialise(&self, urls: ClusterUrls<'_>) -> Result<(), BrokerError> {
         let cluster = ClusterData {
             service_url: Some(urls.web_service_url.to_owned()),
@@ -118,7 +120,7 @@ impl Tenancy {
             ("/admin/policies/pulsar/system".to_owned(), encode(&policies)),
             (COORDINATORS.to_owned(), encode(&coordinators)),
         ];
-        // All at once: they share one commit.
+        // The writes run concurrently so that they share one commit.
         try_join_all(nodes.iter().map(|(path, value)| self.put_missing(path, value))).await?;
         Ok(())
     }
@@ -127,7 +129,7 @@ impl Tenancy {
         loop {
             let expected = match self.store.get(path).await.map_err(|error| metadata_error(path, error))? {
                 None => Expected::Absent,
-                // A child came first and brought its parent along.
+                // A child node was created first, which implicitly created this node as its empty parent.
                 Some(node) if node.value.is_empty() => Expected::Version(node.stat.version),
                 Some(_) => return Ok(()),
             };
@@ -139,8 +141,8 @@ impl Tenancy {
         }
     }
 
-    /// Creates an object, or changes the one that is there (again when somebody else was faster) unless `change` says that there
-    /// is no need.
+    /// Creates an object, or applies `change` to the existing one and retries on a version conflict. Nothing is written
+    /// if `change` returns false.
     pub(crate) async fn create_or_change<T: Serialize + DeserializeOwned>(
         &self,
         path: &str,
@@ -163,7 +165,7 @@ impl Tenancy {
         }
     }
 
-    /// A tenant of this cluster alone.
+    /// Returns a tenant that allows only this cluster.
     fn own_tenant(&self) -> TenantInfo {
         TenantInfo {
             admin_roles: Some(Vec::new()),
@@ -172,7 +174,7 @@ impl Tenancy {
         }
     }
 
-    /// What a namespace gets when its creator says nothing.
+    /// Returns the policies of a namespace that is created without any.
     pub fn default_policies(&self) -> Policies {
         Policies {
             replication_clusters: vec![self.cluster.clone()],

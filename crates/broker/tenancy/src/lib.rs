@@ -1,8 +1,16 @@
-//! Clusters, tenants, namespaces and partitioned topics as the metadata store holds them, and which broker owns which bundle.
+//! Clusters, tenants, namespaces and partitioned topics as the metadata store holds them, and the ownership of bundles.
 //!
-//! Lives here: everything below `/admin`, the list of topics, and ownership of bundles ([`OwnershipShell`]). Must never know:
-//! how topics work, doors.
-//! Tests: beside the cores; the rest in `broker`, through its doors.
+//! This crate contains everything below `/admin` in the metadata store, the lists of topics, and the logic that decides
+//! which broker owns which bundle. It must not depend on how topics work (`topics`) or on any listener.
+//!
+//! Read [`Tenancy`] and [`OwnershipDriver`] first. Unit tests are next to the code; the rest is tested in the `broker`
+//! crate, through `broker::api`.
+//!
+//! **Invariant:** a broker gives up its topics before its metadata session can have expired.
+//!
+//! - To change the metadata of a new cluster, start in `init`.
+//! - To change how bundles are acquired, unloaded and released, start in `ownership`.
+//! - To change resource groups, start in `resource_groups`.
 
 mod init;
 mod namespaces;
@@ -35,26 +43,26 @@ pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipShell};
 pub use self::racks::{BookieInfo, BookieRacks};
 pub use self::stored_info::StoredTopicInfo;
 
-/// Reads and writes what is below `/admin`, and remembers namespaces until they change.
+/// Reads and writes the metadata below `/admin`, and caches namespaces until they change.
 pub struct Tenancy {
     store: Arc<dyn MetadataStore>,
     cluster: String,
     limits: RwLock<TenancyLimits>,
     namespaces: RwLock<FxHashMap<String, Arc<Namespace>>>,
-    /// Those that somebody had to be let in to.
+    /// Cache of the tenants that were read for authorization checks.
     known_tenants: RwLock<FxHashMap<String, Arc<TenantInfo>>>,
     groups: Mutex<FxHashMap<String, GroupLimits>>,
-    /// Counts invalidations: what was read before one must not be cached after it.
+    /// Counts cache invalidations. A value that was read before an invalidation must not be cached after it.
     cache_epoch: AtomicU64,
 }
 
-/// Counts of the settings.
+/// Limits and defaults that come from the broker's configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct TenancyLimits {
     pub default_bundles: u32,
     pub max_tenants: Option<u32>,
     pub max_namespaces_per_tenant: Option<u32>,
-    /// That share the limits of a resource group.
+    /// Number of threads that share the rate limits of a resource group.
     pub threads: usize,
 }
 
@@ -75,12 +83,12 @@ impl Tenancy {
         let Some(node) = self.store.get(path).await.map_err(|error| metadata_error(path, error))? else {
             return Ok(None);
         };
-        // Parents come into being with empty values: not an object of its own.
+        // Parent nodes are created implicitly with an empty value. Such a node does not represent an object.
         if node.value.is_empty() {
             return Ok(None);
         }
         let value = serde_json::from_slice(&node.value).map_err(|error| {
-            // What cannot be read is not replaced by a default: that could let strangers in or lose data.
+            // An unparsable value is never replaced by a default: that could authorize untrusted clients or lose data.
             BrokerError::new(BrokerErrorKind::Metadata, format!("cannot parse metadata node `{path}`: {error}"))
         })?;
         Ok(Some((value, node.stat.version)))
@@ -91,7 +99,7 @@ impl Tenancy {
         self.store.put(path, value, expected).await.map(drop).map_err(|error| metadata_error(path, error))
     }
 
-    /// Creates an object whose node may exist as an empty parent. Answers false when there is one already.
+    /// Creates an object whose node may already exist as an empty parent. Returns false if the object already exists.
     async fn create_object<T: Serialize>(&self, path: &str, value: &T) -> Result<bool, BrokerError> {
         let expected = match self.store.get(path).await.map_err(|error| metadata_error(path, error))? {
             None => Expected::Absent,
@@ -113,10 +121,10 @@ impl Tenancy {
 /// Converts a failure of the metadata store at `path` into the error that clients get.
 pub fn metadata_error(path: &str, error: MetadataError) -> BrokerError {
     if let MetadataError::InvalidPath { reason, .. } = error {
-        // Trying again does not help.
+        // Retrying does not help.
         return BrokerError::new(
             BrokerErrorKind::NotAllowed,
-            format!("a name cannot be stored as `{path:.200}`: {reason}"),
+            format!("the name cannot be stored at metadata path `{path:.200}`: {reason}"),
         );
     }
     BrokerError::new(BrokerErrorKind::Metadata, format!("metadata of `{path}`: {error}"))

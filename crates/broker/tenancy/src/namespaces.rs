@@ -1,4 +1,4 @@
-//! Clusters, tenants and namespaces: created, listed, changed, remembered.
+//! Creates, lists, updates and caches clusters, tenants and namespaces.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -13,18 +13,19 @@ use pulsar_proto::NamespaceName;
 use super::resource_groups::{RESOURCE_GROUPS, group_of};
 use super::{Tenancy, metadata_error};
 
-/// Whose policies an event may have changed.
+/// The namespaces whose policies a metadata event may have changed.
 pub enum Changed {
     Nothing,
     Namespace(NamespaceName),
     Anything,
 }
 
-/// Changes of everything that is remembered of namespaces. They may lie in two stores, one of which several clusters share.
+/// Watches all metadata that the namespace cache depends on. The nodes may be in two stores, one of which several
+/// clusters share.
 pub struct PoliciesWatch([Watch; 3]);
 
 impl PoliciesWatch {
-    /// The next change, for [`Tenancy::on_event`]; `None` once a store is closed. Nothing is lost when this future is dropped.
+    /// Returns the next change, to be passed to [`Tenancy::on_event`], or `None` once a store is closed. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event> {
         poll_fn(|cx| {
             let ready = self.0.iter_mut().map(|watch| watch.poll_next(cx)).find(Poll::is_ready);
@@ -50,7 +51,7 @@ fn exists(what: &str, name: &str) -> BrokerError {
     BrokerError::new(BrokerErrorKind::AlreadyExists, format!("{what} `{name}` already exists"))
 }
 
-/// `TooManyRequests` when one more than `present` would be too many.
+/// Fails with `TooManyRequests` if one more than `present` would exceed `limit`.
 fn check_room(what: &str, limit: Option<u32>, present: usize) -> Result<(), BrokerError> {
     match limit {
         Some(limit) if present >= limit as usize => {
@@ -71,7 +72,8 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), BrokerError> {
 }
 
 impl Tenancy {
-    /// The namespace; also one that is being deleted, as its policies say: its topics go one by one, and its bundles.
+    /// Returns a namespace, from the cache if possible. A namespace that is being deleted is returned too (see its
+    /// policies), because its topics and bundles still have to be removed one by one.
     pub async fn namespace(&self, name: &NamespaceName) -> Result<Option<Arc<Namespace>>, BrokerError> {
         if let Some(namespace) = self.namespaces.read().get(name.as_str()) {
             return Ok(Some(namespace.clone()));
@@ -87,20 +89,22 @@ impl Tenancy {
         namespace.local = local;
         let namespace = Arc::new(namespace);
         let mut cache = self.namespaces.write();
-        // An event that came in between may be about what was read above.
+        // An event that arrived in the meantime may have invalidated what was read above.
         if self.cache_epoch.load(Ordering::Acquire) == epoch {
             cache.insert(name.as_str().to_owned(), namespace.clone());
         }
         Ok(Some(namespace))
     }
 
-    /// `NotFound` unless it is there and not being deleted. Asks the store itself: what is remembered lags behind other brokers.
+    /// Fails with `NotFound` unless the namespace exists and is not being deleted. Reads the store directly, because
+    /// the cache lags behind changes made by other brokers.
     pub async fn check_staying(&self, name: &NamespaceName) -> Result<(), BrokerError> {
         let found = self.read::<Policies>(&policies_path(name)).await?;
         found.filter(|(policies, _)| !policies.deleted).map(drop).ok_or_else(|| not_found("namespace", name.as_str()))
     }
 
-    /// With the authoritative boundaries; written on first use from the namespace's policies.
+    /// Returns the local policies and the authoritative bundle boundaries. On first use they are created from the
+    /// namespace's policies.
     async fn local_policies(
         &self,
         name: &NamespaceName,
@@ -118,14 +122,15 @@ impl Tenancy {
                 return Ok((local, bundles));
             }
             let local = LocalPolicies { bundles: Some(bundles.data()), ..LocalPolicies::default() };
-            // If another broker was faster, its boundaries count.
+            // If another broker created the node first, its boundaries apply.
             if self.create_object(&path, &local).await? {
                 return Ok((local, bundles));
             }
         }
     }
 
-    /// Reads, changes and writes (again when somebody else was faster), for a namespace that [`Self::namespace`] has found.
+    /// Updates the local policies by read-modify-write, retrying on a version conflict. The namespace must have been
+    /// loaded by [`Self::namespace`], which creates the node.
     pub async fn update_local_policies(
         &self,
         name: &NamespaceName,
@@ -144,7 +149,7 @@ impl Tenancy {
         }
     }
 
-    /// What this broker wrote it reads at once, before the event that tells everybody comes round.
+    /// Drops a namespace from the cache, so that this broker reads its own write before the watch event arrives.
     fn forget(&self, namespace: &NamespaceName) {
         let mut cache = self.namespaces.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);
@@ -157,22 +162,23 @@ impl Tenancy {
         cache.remove(tenant);
     }
 
-    /// Every change of a node and those below it.
+    /// Watches a node and all nodes below it.
     pub fn watch_below(&self, path: &str) -> Watch {
         self.store.watch(path)
     }
 
+    /// Watches policies, local policies and resource groups. Pass the events to [`Self::on_event`].
     pub fn watch_policies(&self) -> PoliciesWatch {
         PoliciesWatch(["/admin/policies", "/admin/local-policies", RESOURCE_GROUPS].map(|path| self.store.watch(path)))
     }
 
-    /// Forgets what an event is about.
+    /// Invalidates the cache entries that an event affects, and returns which namespaces may have changed.
     pub fn on_event(&self, event: &Event) -> Changed {
         let mut cache = self.namespaces.write();
         let mut tenants = self.known_tenants.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);
         match event.path() {
-            // Which namespaces are in it only they know.
+            // A resource group does not list its namespaces, so any namespace may be affected.
             Some(path) if path.starts_with(RESOURCE_GROUPS) => {
                 cache.clear();
                 Changed::Anything
@@ -183,7 +189,7 @@ impl Tenancy {
                 let Some(namespace) = below else { return Changed::Nothing };
                 cache.remove(namespace);
                 tenants.remove(namespace);
-                // A tenant has its node there, too.
+                // The path may also be that of a tenant, which does not parse as a namespace name.
                 NamespaceName::parse(namespace).map_or(Changed::Nothing, Changed::Namespace)
             }
             None => {
@@ -194,7 +200,7 @@ impl Tenancy {
         }
     }
 
-    /// All there are.
+    /// Lists the namespaces of all tenants.
     pub async fn all_namespaces(&self) -> Result<Vec<NamespaceName>, BrokerError> {
         let mut all = Vec::new();
         for tenant in self.tenants().await? {
@@ -203,18 +209,22 @@ impl Tenancy {
         Ok(all)
     }
 
+    /// Lists the ids of the registered brokers.
     pub async fn brokers(&self) -> Result<Vec<String>, BrokerError> {
         self.children("/loadbalance/brokers").await
     }
 
+    /// Returns the leader broker, if one is elected.
     pub async fn leader(&self) -> Result<Option<LeaderBroker>, BrokerError> {
         Ok(self.read("/loadbalance/leader").await?.map(|(leader, _)| leader))
     }
 
+    /// Lists the ids of all bookies that have a cookie, whether they are running or not.
     pub async fn bookies(&self) -> Result<Vec<String>, BrokerError> {
         self.children("/ledgers/cookies").await
     }
 
+    /// Lists the names of all clusters.
     pub async fn clusters(&self) -> Result<Vec<String>, BrokerError> {
         self.children("/admin/clusters").await
     }
@@ -223,6 +233,7 @@ impl Tenancy {
         Ok(self.read(&format!("/admin/clusters/{cluster}")).await?.map(|(data, _)| data))
     }
 
+    /// Fails with `InvalidArgument` for an invalid name, or with `AlreadyExists`.
     pub async fn create_cluster(&self, cluster: &str, data: &ClusterData) -> Result<(), BrokerError> {
         check_name("cluster", cluster)?;
         match self.create_object(&format!("/admin/clusters/{cluster}"), data).await? {
@@ -231,6 +242,8 @@ impl Tenancy {
         }
     }
 
+    /// Updates a cluster by read-modify-write, retrying on a version conflict. Fails with `NotFound` if it does not
+    /// exist.
     pub async fn update_cluster(
         &self,
         cluster: &str,
@@ -250,7 +263,8 @@ impl Tenancy {
         }
     }
 
-    /// `PreconditionFailed` while it has isolation policies, or a tenant has namespaces of the old form there.
+    /// Deletes a cluster. Fails with `PreconditionFailed` while it has isolation policies or namespaces with legacy
+    /// names (`tenant/cluster/namespace`).
     pub async fn delete_cluster(&self, cluster: &str) -> Result<(), BrokerError> {
         let path = format!("/admin/clusters/{cluster}");
         if self.read::<ClusterData>(&path).await?.is_none() {
@@ -274,11 +288,12 @@ impl Tenancy {
         self.children("/admin/policies").await
     }
 
+    /// Reads a tenant from the store, bypassing the cache.
     pub async fn tenant(&self, tenant: &str) -> Result<Option<TenantInfo>, BrokerError> {
         Ok(self.read(&format!("/admin/policies/{tenant}")).await?.map(|(info, _)| info))
     }
 
-    /// The same as it was when it last changed, without a look into the store.
+    /// Like [`Self::tenant`], but answers from a cache that is invalidated when the tenant changes.
     pub async fn known_tenant(&self, tenant: &str) -> Result<Option<Arc<TenantInfo>>, BrokerError> {
         if let Some(info) = self.known_tenants.read().get(tenant) {
             return Ok(Some(info.clone()));
@@ -286,7 +301,7 @@ impl Tenancy {
         let epoch = self.cache_epoch.load(Ordering::Acquire);
         let Some(info) = self.tenant(tenant).await?.map(Arc::new) else { return Ok(None) };
         let mut cache = self.known_tenants.write();
-        // As for namespaces.
+        // An event that arrived in the meantime may have invalidated what was read above.
         if self.cache_epoch.load(Ordering::Acquire) == epoch {
             cache.insert(tenant.to_owned(), info.clone());
         }
@@ -308,6 +323,8 @@ impl Tenancy {
         }
     }
 
+    /// Fails with `AlreadyExists`, with `TooManyRequests` beyond the tenant limit, or with `InvalidArgument` for an
+    /// invalid name or a list of clusters that is empty or names an unknown one.
     pub async fn create_tenant(&self, tenant: &str, info: &TenantInfo) -> Result<(), BrokerError> {
         self.check_tenant(tenant, info).await?;
         if self.tenant(tenant).await?.is_some() {
@@ -321,6 +338,7 @@ impl Tenancy {
         }
     }
 
+    /// Replaces an existing tenant. Fails with `NotFound`, or with `InvalidArgument` like [`Self::create_tenant`].
     pub async fn update_tenant(&self, tenant: &str, info: &TenantInfo) -> Result<(), BrokerError> {
         let path = format!("/admin/policies/{tenant}");
         let Some((_, version)) = self.read::<TenantInfo>(&path).await? else { return Err(not_found("tenant", tenant)) };
@@ -330,6 +348,7 @@ impl Tenancy {
         Ok(())
     }
 
+    /// Fails with `NotFound`, or with `PreconditionFailed` while the tenant has namespaces.
     pub async fn delete_tenant(&self, tenant: &str) -> Result<(), BrokerError> {
         let path = format!("/admin/policies/{tenant}");
         let Some((_, version)) = self.read::<TenantInfo>(&path).await? else { return Err(not_found("tenant", tenant)) };
@@ -346,6 +365,7 @@ impl Tenancy {
         }
     }
 
+    /// Lists the full names of a tenant's namespaces. Fails with `NotFound` if the tenant does not exist.
     pub async fn namespaces(&self, tenant: &str) -> Result<Vec<String>, BrokerError> {
         if self.tenant(tenant).await?.is_none() {
             return Err(not_found("tenant", tenant));
@@ -357,12 +377,13 @@ impl Tenancy {
                 names.push(format!("{tenant}/{child}"));
                 continue;
             }
-            // The old form: the child is a cluster.
+            // The child is the cluster part of legacy names (`tenant/cluster/namespace`).
             names.extend(self.children(&path).await?.iter().map(|namespace| format!("{tenant}/{child}/{namespace}")));
         }
         Ok(names)
     }
 
+    /// Creates a namespace. Replication clusters and bundles that `policies` does not specify get their defaults.
     pub async fn create_namespace(
         &self,
         namespace: &NamespaceName,
@@ -380,7 +401,7 @@ impl Tenancy {
         }
         let defaults = self.default_policies();
         let mut policies = policies.unwrap_or_default();
-        // With the old form, the cluster is part of the name.
+        // A legacy name (`tenant/cluster/namespace`) already includes the cluster.
         if policies.replication_clusters.is_empty() && namespace.cluster().is_none() {
             policies.replication_clusters = defaults.replication_clusters;
         }
@@ -399,6 +420,8 @@ impl Tenancy {
         }
     }
 
+    /// Updates the policies by read-modify-write, retrying on a version conflict. Fails with `NotFound` or the error of
+    /// `change`.
     pub async fn update_namespace<E: From<BrokerError>>(
         &self,
         namespace: &NamespaceName,
@@ -421,7 +444,7 @@ impl Tenancy {
         }
     }
 
-    /// The namespace's nodes; the caller has seen to it that there are no topics.
+    /// Deletes the metadata nodes of a namespace. The caller must have ensured that it has no topics.
     pub async fn delete_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
         let path = policies_path(namespace);
         if self.read::<Policies>(&path).await?.is_none() {

@@ -1,13 +1,14 @@
-//! Who serves a bundle. Topics open only through here.
+//! Bundle ownership. A topic is opened only after this module has confirmed that the broker owns its bundle.
 //!
-//! [`Ownership`] decides; [`OwnershipShell`] talks to the metadata store and to those who wait. The node of a bundle is
-//! ephemeral: who creates it first owns the bundle until its session ends. Losing the session is losing all bundles, and
-//! their topics are closed before anything is owned again.
+//! [`Ownership`] is the state machine; [`OwnershipDriver`] talks to the metadata store and answers waiting requests.
+//! The node of a bundle is ephemeral: the broker that creates it first owns the bundle until its session ends. A broker
+//! that loses its session loses all bundles, and closes their topics before it owns anything again.
 //!
-//! The end of a session is heard of late: at once where the store can be reached, else when so much time has passed without a word
-//! that others may soon own what was ours. Until then, and for as long as this process stood still, topics are served that may be
-//! another's. Nothing is lost by that: who opens a topic first fences its ledgers and gives its nodes new versions, so that no add
-//! and no change of ours can succeed any more. A shard that stood still closes its topics before it does anything else.
+//! A broker learns late that its session has ended: immediately if the store is reachable, and otherwise when the store
+//! has been silent for so long that other brokers may soon own its bundles. Until then, and for as long as the process
+//! was paused, it serves topics that may belong to another broker. This loses no data: a broker that opens a topic
+//! first fences its ledgers and changes the versions of its nodes, so no add and no metadata change of the old owner
+//! can succeed any more. A shard that was paused closes its topics before it does anything else.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -28,7 +29,7 @@ use tokio::sync::oneshot;
 
 use crate::namespaces::local_path;
 
-/// The value of a bundle's node.
+/// The value of a bundle's ownership node: the addresses of its owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NamespaceEphemeralData {
@@ -43,17 +44,17 @@ pub struct NamespaceEphemeralData {
 }
 
 impl NamespaceEphemeralData {
-    /// Where the owner's admin REST is.
+    /// Returns the address of the owner's admin REST API.
     pub fn web_address(&self) -> WebAddress {
         WebAddress { url: self.http_url.clone(), url_tls: self.http_url_tls.clone() }
     }
 }
 
-/// The answer to "who owns this bundle?".
+/// The broker that owns a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// This broker, in this term. What is granted in one term is void in the next, and what is granted in one tenure of a
-    /// bundle when that has been unloaded.
+    /// This broker. `term` changes when the metadata session is lost, and `tenure` each time the bundle is acquired.
+    /// Ownership granted in an earlier term, or in a tenure that ended with an unload, is void.
     Us { term: u64, tenure: u64 },
     /// Another broker.
     Other(Arc<NamespaceEphemeralData>),
@@ -61,26 +62,28 @@ pub enum Owner {
 
 pub(crate) type Waiter = oneshot::Sender<Result<Owner, BrokerError>>;
 
-/// Decides which bundles are ours.
+/// Decides which bundles this broker owns.
 ///
-/// Invariant: a bundle is [`State::Owned`] only after its node was created by (or found to be of) the present session.
+/// Invariant: a bundle is [`State::Owned`] only after its node was created by the current session, or found to belong
+/// to it.
 pub(crate) struct Ownership<W, D> {
-    /// Counts lost sessions.
+    /// Number of lost sessions.
     term: u64,
-    /// Counts bundles that became ours.
+    /// Number of times that a bundle was acquired.
     tenures: u64,
     bundles: FxHashMap<Bundle, State<W, D>>,
 }
 
 enum State<W, D> {
-    /// The node is being created for these.
+    /// The ownership node is being created. `waiting` holds the requests that need the result.
     Acquiring {
         waiting: Vec<W>,
     },
     Owned {
         tenure: u64,
     },
-    /// Its topics are being closed, and the node is deleted then. Whoever wants it meanwhile waits for what comes after.
+    /// The bundle's topics are being closed, after which its node is deleted. Requests that arrive meanwhile wait for
+    /// the next owner.
     Unloading {
         waiting: Vec<W>,
         done: Vec<D>,
@@ -88,23 +91,23 @@ enum State<W, D> {
 }
 
 pub(crate) enum Event<W, D> {
-    /// Somebody needs the owner.
+    /// A request needs to know the owner of the bundle.
     Wanted {
         bundle: Bundle,
         waiter: W,
     },
-    /// The answer to [`Effect::Acquire`]. The term is the one it was asked in.
+    /// The result of [`Effect::Acquire`]. `term` is the term in which it was requested.
     Acquired {
         bundle: Bundle,
         term: u64,
         result: Result<Held, BrokerError>,
     },
-    /// The bundle is to be given back; anybody may take it then, this broker among them.
+    /// The bundle is to be released. Afterwards any broker may acquire it, including this one.
     Unload {
         bundle: Bundle,
         done: D,
     },
-    /// The answer to [`Effect::Release`].
+    /// The completion of [`Effect::Release`].
     Released {
         bundle: Bundle,
         term: u64,
@@ -112,14 +115,14 @@ pub(crate) enum Event<W, D> {
     SessionLost,
 }
 
-/// Whose node it is.
+/// The broker that holds a bundle's ownership node.
 pub(crate) enum Held {
     Us,
     Other(Arc<NamespaceEphemeralData>),
 }
 
 pub(crate) enum Effect<W, D> {
-    /// Create the bundle's node, or find out whose it is.
+    /// Create the bundle's ownership node, or find out which broker holds it.
     Acquire {
         bundle: Bundle,
         term: u64,
@@ -128,15 +131,15 @@ pub(crate) enum Effect<W, D> {
         waiter: W,
         result: Result<Owner, BrokerError>,
     },
-    /// Close the bundle's topics that were opened in this tenure or before, and delete its node.
+    /// Close the bundle's topics that were opened in this tenure or earlier, and delete its ownership node.
     Release {
         bundle: Bundle,
         term: u64,
         tenure: u64,
     },
-    /// The bundle is unloaded.
+    /// Notify the requester that the bundle is unloaded.
     Unloaded(D),
-    /// Close every topic opened in an earlier term than this.
+    /// Close every topic that was opened before this term.
     CloseTopics {
         term: u64,
     },
@@ -160,10 +163,10 @@ impl<W, D> Ownership<W, D> {
                     out.push(Effect::Acquire { bundle, term: self.term });
                 }
             },
-            // Asked for in a session that is over: its node is gone, and its waiters were refused.
+            // The request belongs to a session that has ended: its node is gone, and its waiters were refused.
             Event::Acquired { term, .. } if term != self.term => {}
             Event::Acquired { bundle, term, result } => {
-                // Only `Acquiring` has an answer to come, and only a lost session takes that state away.
+                // Only `Acquiring` expects this result, and only a lost session ends that state early.
                 let Some(State::Acquiring { waiting }) = self.bundles.remove(&bundle) else { return };
                 let answer = match result {
                     Ok(Held::Us) => {
@@ -172,7 +175,7 @@ impl<W, D> Ownership<W, D> {
                         self.bundles.insert(bundle, State::Owned { tenure });
                         Ok(Owner::Us { term, tenure })
                     }
-                    // Not remembered: the other may go at any time, and only the store knows.
+                    // This is not cached: the other broker may go away at any time, and only the store knows.
                     Ok(Held::Other(owner)) => Ok(Owner::Other(owner)),
                     Err(error) => Err(error),
                 };
@@ -185,10 +188,10 @@ impl<W, D> Ownership<W, D> {
                     out.push(Effect::Release { bundle, term, tenure });
                 }
                 Some(State::Unloading { done: others, .. }) => others.push(done),
-                // Nothing of it is open here.
+                // No topic of the bundle is open on this broker.
                 Some(State::Acquiring { .. }) | None => out.push(Effect::Unloaded(done)),
             },
-            // Its topics were closed with all others, and its node went with the session.
+            // The bundle's topics were closed with all others, and its node was deleted with the session.
             Event::Released { term, .. } if term != self.term => {}
             Event::Released { bundle, .. } => {
                 let Some(State::Unloading { waiting, done }) = self.bundles.remove(&bundle) else { return };
@@ -215,7 +218,7 @@ impl<W, D> Ownership<W, D> {
         }
     }
 
-    /// Takes what is owned out; the caller deletes the nodes.
+    /// Removes all bundles and returns those that were owned. The caller deletes their nodes.
     fn release_all(&mut self) -> Vec<Bundle> {
         self.term += 1;
         let owned = |(bundle, state)| matches!(state, State::Owned { .. }).then_some(bundle);
@@ -230,36 +233,38 @@ impl<W, D> Ownership<W, D> {
     }
 }
 
-/// Feeds the core from the metadata store.
+/// Drives the ownership state machine: feeds it events from the metadata store and performs its effects.
 pub struct OwnershipShell {
     core: Mutex<Ownership<Waiter, oneshot::Sender<()>>>,
     store: Arc<dyn MetadataStore>,
     us: Bytes,
-    /// Nobody knows who owns what: the store has not been heard of for too long.
+    /// True while ownership is unknown because the metadata store has been unreachable for too long.
     is_blind: AtomicBool,
     shards: Vec<Arc<dyn BundleHost>>,
 }
 
 impl OwnershipShell {
+    /// Creates the driver. `us` holds this broker's addresses and becomes the value of its ownership nodes.
     pub fn new(store: Arc<dyn MetadataStore>, us: &NamespaceEphemeralData, shards: Vec<Arc<dyn BundleHost>>) -> Self {
         let us = serde_json::to_vec(us).expect("plain struct with string keys always encodes").into();
         Self { core: Mutex::new(Ownership::new()), store, us, is_blind: AtomicBool::new(false), shards }
     }
 
-    /// This broker, if it has the bundle now. Fails where nobody could find out who else has it.
+    /// Returns this broker as the owner if it owns the bundle now. Otherwise fails with `ServiceNotReady` while the
+    /// metadata store is unreachable, because the owner cannot be determined.
     pub fn ours(&self, bundle: &Bundle) -> Result<Option<Owner>, BrokerError> {
         if let Some(owner) = self.core.lock().owned(bundle) {
             return Ok(Some(owner));
         }
         if self.is_blind.load(Ordering::Relaxed) {
-            // At once, so that clients try another broker.
-            let message = "the metadata store cannot be reached from here";
+            // Fail immediately, so that clients try another broker.
+            let message = "the metadata store cannot be reached from this broker";
             return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
         }
         Ok(None)
     }
 
-    /// The bundle's owner; this broker becomes it when there is none. Runs on any thread.
+    /// Returns the bundle's owner, acquiring the bundle if it has none. May be called on any thread.
     pub async fn owner(self: &Arc<Self>, bundle: &Bundle) -> Result<Owner, BrokerError> {
         if let Some(owner) = self.ours(bundle)? {
             return Ok(owner);
@@ -269,16 +274,17 @@ impl OwnershipShell {
         answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
     }
 
-    /// Closes the bundle's topics, tells their clients to come back, and gives the bundle to whoever they come to. Nothing is
-    /// done for a bundle that is not ours.
+    /// Closes the bundle's topics, tells their clients to reconnect, and releases the bundle to whichever broker they
+    /// reach. Does nothing if this broker does not own the bundle.
     pub async fn unload(self: &Arc<Self>, bundle: &Bundle) {
         let (done, unloaded) = oneshot::channel();
         self.feed(Event::Unload { bundle: bundle.clone(), done });
-        // A dropped sender means that the broker stops, which closes everything.
+        // A dropped sender means that the broker is stopping, which closes all topics.
         let _ = unloaded.await;
     }
 
-    /// Closes topics and deletes the node; what cannot be deleted stays ours, which is found out by whoever wants it.
+    /// Closes the bundle's topics and deletes its node. If the deletion fails, the node still names this broker, which
+    /// the next request for the bundle discovers.
     async fn release(&self, bundle: &Bundle, tenure: u64) {
         let closing = self.shards.iter().map(|shard| shard.close_bundle(bundle.clone(), tenure));
         for closed in closing.collect::<Vec<_>>() {
@@ -286,20 +292,22 @@ impl OwnershipShell {
         }
         let path = bundle.owner_path();
         let deleted = match self.store.get(&path).await {
-            // Only our own: the session may have been lost meanwhile.
+            // Delete only our own node: the session may have been lost in the meantime.
             Ok(Some(node)) if node.stat.mine => self.store.delete(&path, Expected::Version(node.stat.version)).await,
             Ok(_) => Ok(()),
             Err(error) => Err(error),
         };
         match deleted {
             Ok(()) => tracing::info!(bundle = %bundle, "bundle unloaded"),
-            Err(error) => tracing::warn!(bundle = %bundle, %error, "bundle unloaded, but its node is still there"),
+            Err(error) => tracing::warn!(bundle = %bundle, %error, "bundle unloaded, but its ownership node could not be deleted"),
         }
     }
 
-    /// Follows the session until the store is closed. Awaited by the broker. `sleep`: lets that time pass.
+    /// Watches the metadata session until the store is closed. The broker awaits the returned future. `sleep` provides
+    /// the timer.
     ///
-    /// Watches from the call on, not from the first poll: a loss in between must not be missed.
+    /// The watch starts with this call rather than with the first poll, so that a session loss in between is not
+    /// missed.
     pub fn follow_session<S: Future<Output = ()> + Send>(
         self: Arc<Self>,
         sleep: impl Fn(Duration) -> S + Send + 'static,
@@ -307,11 +315,11 @@ impl OwnershipShell {
         let mut watch = self.store.session();
         let mut generation = watch.current().generation;
         async move {
-            // Without a word of the store for so long, what is ours is taken for lost.
+            // If the store stays silent for this long, all owned bundles are considered lost.
             let mut patience: Option<Duration> = None;
             loop {
                 let heard = match patience.take() {
-                    // News that come with the end of the time count.
+                    // If a session change and the timeout arrive together, the change wins.
                     Some(patience) => match select(pin!(watch.changed()), pin!(sleep(patience))).await {
                         Either::Left((session, _)) => Some(session),
                         Either::Right(((), _)) => None,
@@ -325,14 +333,14 @@ impl OwnershipShell {
                         tracing::warn!(generation, "metadata session lost: closing all topics");
                         self.feed(Event::SessionLost);
                     }
-                    // Stores say so before half of the session has passed since they were last heard of.
+                    // A store reports `Suspended` less than half a session timeout after the last contact.
                     Some(session) if session.state == SessionState::Suspended => {
                         patience = Some(session.timeout / 2);
                     }
                     Some(_) => {}
                     None => {
                         tracing::warn!(
-                            "the metadata store cannot be reached for so long that others may own our topics soon: closing them"
+                            "broker cut off from the metadata store for so long that other brokers may soon own its bundles: closing all topics"
                         );
                         self.feed(Event::SessionLost);
                     }
@@ -341,8 +349,8 @@ impl OwnershipShell {
         }
     }
 
-    /// Follows the nodes of bundles until the store is closed: what is ours by our own account only is given up. Awaited by the
-    /// broker.
+    /// Watches the ownership nodes until the store is closed, and unloads a bundle whose node no longer belongs to this
+    /// broker. The broker awaits the returned future.
     pub fn follow_nodes(self: Arc<Self>) -> impl Future<Output = ()> + Send + 'static {
         let mut watch = self.store.watch("/namespace");
         async move {
@@ -366,15 +374,16 @@ impl OwnershipShell {
         match self.store.get(&bundle.owner_path()).await {
             Ok(Some(node)) if node.stat.mine => {}
             Ok(_) => {
-                tracing::warn!(bundle = %bundle, "somebody has taken the node of a bundle away: closing its topics");
+                tracing::warn!(bundle = %bundle, "ownership node of the bundle was deleted or taken over: closing its topics");
                 self.unload(bundle).await;
             }
-            // With the session all bundles go, and after an interruption there is another look.
-            Err(error) => tracing::debug!(bundle = %bundle, %error, "cannot see whether the bundle is still ours"),
+            // If the session is lost, all bundles are given up. After a mere interruption the check is repeated.
+            Err(error) => tracing::debug!(bundle = %bundle, %error, "cannot check whether this broker still owns the bundle"),
         }
     }
 
-    /// Another broker that has the bundle now; `None`: nobody has, or we.
+    /// Returns the other broker that owns the bundle now. `None` means that it has no owner or that this broker owns
+    /// it.
     pub async fn other_owner(&self, bundle: &Bundle) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
         let path = bundle.owner_path();
         match self.store.get(&path).await {
@@ -384,18 +393,19 @@ impl OwnershipShell {
         }
     }
 
-    /// Gives all bundles back, so that others need not wait for the end of the session. Their topics are closed.
+    /// Releases all bundles, so that other brokers need not wait for the session to end. Their topics must already be
+    /// closed.
     pub async fn release_all(&self) {
         let bundles = self.core.lock().release_all();
         for bundle in bundles {
-            // Whatever is not deleted goes with the session.
+            // A node that is not deleted here disappears with the session.
             if let Err(error) = self.store.delete(&bundle.owner_path(), Expected::Any).await {
                 tracing::debug!(bundle = %bundle, %error, "bundle not released");
             }
         }
     }
 
-    /// The bundles that are ours now, as `tenant/namespace/0xlow_0xhigh`, sorted.
+    /// Returns the bundles that this broker owns now, as `tenant/namespace/0xlow_0xhigh`, sorted.
     pub fn owned_bundles(&self) -> Vec<String> {
         let core = self.core.lock();
         let owned = core.bundles.iter().filter(|(_, state)| matches!(state, State::Owned { .. }));
@@ -404,7 +414,7 @@ impl OwnershipShell {
         names
     }
 
-    /// Those of one namespace.
+    /// Returns the bundles of one namespace that this broker owns now.
     pub fn owned_in(&self, namespace: &str) -> Vec<Bundle> {
         let core = self.core.lock();
         core.bundles
@@ -420,17 +430,18 @@ impl OwnershipShell {
         for effect in effects {
             match effect {
                 Effect::Acquire { bundle, term } => {
-                    // Its own task: the one who asked may go away, the others who wait may not.
+                    // This runs in its own task: the requester may be cancelled while other waiters still need the
+                    // result.
                     let shell = self.clone();
                     self.spawn(async move {
                         let result = shell.acquire(&bundle).await;
                         shell.feed(Event::Acquired { bundle, term, result });
                     });
                 }
-                // Who no longer waits needs no answer.
+                // A requester that no longer waits needs no answer.
                 Effect::Answer { waiter, result } => drop(waiter.send(result)),
                 Effect::Release { bundle, term, tenure } => {
-                    // Its own task, for the same reason.
+                    // This runs in its own task, so that cancelling the requester does not strand other waiters.
                     let shell = self.clone();
                     self.spawn(async move {
                         shell.release(&bundle, tenure).await;
@@ -445,7 +456,8 @@ impl OwnershipShell {
         }
     }
 
-    /// On the caller's runtime, which may outlast the shards. A simulator has none: there a shard runs it.
+    /// Spawns on the caller's runtime, which may outlive the shards. The simulator has no runtime, so there a shard
+    /// runs the task.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(task)),
@@ -453,11 +465,15 @@ impl OwnershipShell {
         }
     }
 
-    /// Who has not heard of a split yet finds the whole free, while others have its parts. The boundaries were stored before it was let go.
+    /// Acquires the ownership node, unless the bundle has been split.
+    ///
+    /// A broker that has not yet seen a split finds the parent bundle unowned while other brokers own its parts. The
+    /// new boundaries are stored before the parent is released, so checking them after creating the node detects this.
     async fn acquire(&self, bundle: &Bundle) -> Result<Held, BrokerError> {
         let held = self.take_node(bundle).await?;
         if matches!(held, Held::Us) && self.is_split(bundle).await? {
-            // If it stays, it is of a bundle that nobody asks for, and goes with the session.
+            // If the deletion fails, the node belongs to a bundle that is no longer requested, and disappears with the
+            // session.
             let _ = self.store.delete(&bundle.owner_path(), Expected::Any).await;
             return Err(BrokerError::new(
                 BrokerErrorKind::ServiceNotReady,
@@ -476,7 +492,7 @@ impl OwnershipShell {
 
     async fn take_node(&self, bundle: &Bundle) -> Result<Held, BrokerError> {
         let path = bundle.owner_path();
-        // A few rounds: the node of a dying owner may vanish between the create and the read.
+        // Retry a few times: the node of a failing owner may vanish between the create and the read.
         for _ in 0..3 {
             match self.store.create(&path, self.us.clone(), CreateMode::Ephemeral).await {
                 Ok(_) => {
@@ -488,7 +504,8 @@ impl OwnershipShell {
             }
             match self.store.get(&path).await {
                 Ok(Some(node)) if node.stat.mine => return Ok(Held::Us),
-                // Of an earlier run of this broker, or of a session that it has lost: nobody else has its address.
+                // The node is left from an earlier run or a lost session of this broker: no other broker has this
+                // address.
                 Ok(Some(node)) if node.value == self.us => {
                     match self.store.delete(&path, Expected::Version(node.stat.version)).await {
                         Err(error) if !error.is_not_found() && !error.is_bad_version() => {
@@ -519,9 +536,10 @@ mod tests {
 
     use super::*;
 
-    /// `wN`: N wants the bundle; `us`, `other`, `fail`: the answer of the store; `uN`: N unloads it; `released`: that is done;
-    /// `lost`: the session.
-    /// `acquire`, `N=us`, `N=other`, `N!`, `release`, `N.` (unloaded), `close`: what comes of it.
+    /// Input: `wN`: request N wants the owner; `us`, `other`, `fail`: the store's answer; `uN`: request N unloads the
+    /// bundle; `released`: the release completes; `lost`: the session is lost.
+    ///
+    /// Expected effects: `acquire`, `N=us`, `N=other`, `N!` (failed), `release`, `N.` (unloaded), `close`.
     fn check(input: &str, expected: &str) {
         let bundle = Bundles::even(1).of("t/n", 0);
         let mut core = Ownership::<u32, u32>::new();

@@ -1,4 +1,4 @@
-//! What the choice of a bundle's broker goes by: isolation policies, failure domains, and where the brokers are.
+//! The metadata used to choose a broker for a bundle: isolation policies, failure domains and broker addresses.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +19,12 @@ fn domains_path(cluster: &str) -> String {
 }
 
 impl Tenancy {
-    /// `None`: the cluster has never had any.
+    /// Returns the cluster's namespace isolation policies, or `None` if it has never had any.
     pub async fn isolation_policies(&self, cluster: &str) -> Result<Option<IsolationPolicies>, BrokerError> {
         Ok(self.read(&isolation_path(cluster)).await?.map(|(policies, _)| policies))
     }
 
-    /// `None`: it is removed, if it is there.
+    /// Stores an isolation policy, or removes it (if it exists) when `policy` is `None`.
     pub async fn set_isolation_policy(
         &self,
         cluster: &str,
@@ -40,6 +40,7 @@ impl Tenancy {
         self.create_or_change(&isolation_path(cluster), &first, change).await
     }
 
+    /// Returns the cluster's failure domains by name.
     pub async fn failure_domains(&self, cluster: &str) -> Result<BTreeMap<String, FailureDomain>, BrokerError> {
         let (path, mut all) = (domains_path(cluster), BTreeMap::new());
         for name in self.children(&path).await? {
@@ -49,7 +50,7 @@ impl Tenancy {
         Ok(all)
     }
 
-    /// `None`: it is removed; `NotFound` if it is not there.
+    /// Stores a failure domain, or removes it when `domain` is `None`. Removing a missing one fails with `NotFound`.
     pub async fn set_failure_domain(
         &self,
         cluster: &str,
@@ -67,7 +68,7 @@ impl Tenancy {
         }
     }
 
-    /// The brokers that are registered, by id.
+    /// Returns the admin REST addresses of the registered brokers, by broker id.
     pub async fn broker_addresses(&self) -> Result<BTreeMap<String, WebAddress>, BrokerError> {
         let mut all = BTreeMap::new();
         for id in self.brokers().await? {
@@ -81,7 +82,7 @@ impl Tenancy {
         Ok(all)
     }
 
-    /// Of whoever has the bundle now, this broker included.
+    /// Returns the admin REST address of the bundle's current owner, which may be this broker.
     pub async fn address_of_owner(&self, bundle: &Bundle) -> Result<Option<WebAddress>, BrokerError> {
         Ok(self.read::<NamespaceEphemeralData>(&bundle.owner_path()).await?.map(|(owner, _)| owner.web_address()))
     }

@@ -1,4 +1,4 @@
-//! Where operators say that bookies stand. Placement reads the same node.
+//! The racks that operators have assigned to bookies. Ledger placement reads the same metadata node.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Tenancy, encode, metadata_error};
 
-/// In the store of the brokers.
+/// Path of the rack assignments, in the brokers' metadata store.
 const PATH: &str = "/bookies";
 
-/// What is said of one bookie.
+/// The rack and host name configured for one bookie.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BookieInfo {
@@ -21,15 +21,17 @@ pub struct BookieInfo {
     pub hostname: Option<String>,
 }
 
-/// By group and bookie.
+/// Rack assignments, keyed by group and then by bookie.
 pub type BookieRacks = BTreeMap<String, BTreeMap<String, BookieInfo>>;
 
 impl Tenancy {
+    /// Returns all rack assignments.
     pub async fn racks(&self) -> Result<BookieRacks, BrokerError> {
         Ok(self.read(PATH).await?.map(|(racks, _)| racks).unwrap_or_default())
     }
 
-    /// Puts a bookie into a group, or (`None`) into none; it stands in one at most. Answers whether it stood in any.
+    /// Assigns a bookie to a group, or removes it from its group if `assignment` is `None`. A bookie is in at most one
+    /// group. Returns whether it was in a group before.
     pub async fn set_rack(&self, bookie: &str, place: Option<(&str, BookieInfo)>) -> Result<bool, BrokerError> {
         loop {
             let found = self.read::<BookieRacks>(PATH).await?;

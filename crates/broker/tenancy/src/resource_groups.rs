@@ -1,4 +1,4 @@
-//! Resource groups: limits that namespaces share, as far as this broker serves them.
+//! Resource groups: rate limits that several namespaces share. They cover the traffic that this broker serves.
 
 use std::sync::Arc;
 
@@ -10,9 +10,10 @@ use rate_limit::{Limit, Rate, Rates};
 use super::namespaces::{check_name, not_found};
 use super::{Tenancy, encode, metadata_error};
 
-/// A group's limits stay when its rates change: whoever shares them goes on sharing them.
+/// The rate limiters of a resource group. They are updated in place when the rates change, so their users keep sharing
+/// them.
 pub(super) struct GroupLimits {
-    /// Of the node they were read from; -1: there was none.
+    /// Version of the node that the rates were read from, or -1 if there was no node.
     version: i64,
     limits: SharedLimits,
     publish: Arc<Limit>,
@@ -25,7 +26,7 @@ fn path(group: &str) -> String {
     format!("{RESOURCE_GROUPS}/{group}")
 }
 
-/// The group that a namespace is in.
+/// Returns the resource group that a namespace belongs to.
 pub(super) fn group_of(policies: &Policies) -> Option<&str> {
     policies.rest.get("resource_group_name").and_then(serde_json::Value::as_str)
 }
@@ -39,7 +40,7 @@ impl Tenancy {
         Ok(self.read(&path(group)).await?.map(|(group, _)| group))
     }
 
-    /// Creates the group, or changes what is given of it.
+    /// Creates the group, or updates the fields that are set in `given`.
     pub async fn set_resource_group(&self, group: &str, given: ResourceGroup) -> Result<(), BrokerError> {
         check_name("resource group", group)?;
         let path = path(group);
@@ -59,7 +60,7 @@ impl Tenancy {
         }
     }
 
-    /// `NotFound`; `PreconditionFailed` while a namespace is in it.
+    /// Fails with `NotFound`, or with `PreconditionFailed` while a namespace belongs to the group.
     pub async fn delete_resource_group(&self, group: &str) -> Result<(), BrokerError> {
         let path = path(group);
         if self.read::<ResourceGroup>(&path).await?.is_none() {
@@ -75,7 +76,7 @@ impl Tenancy {
         self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
     }
 
-    /// The limits of a group as they are stored now. One that is not there limits nothing.
+    /// Returns the group's limiters, updated to the stored rates. A group that does not exist imposes no limits.
     pub(super) async fn group_limits(&self, group: &str) -> Result<SharedLimits, BrokerError> {
         let (stored, version) = match self.read::<ResourceGroup>(&path(group)).await? {
             Some((stored, version)) => (stored, version),
@@ -93,7 +94,7 @@ impl Tenancy {
                 [publish, dispatch].map(|rates| Arc::new(Limit::shared(rates, self.limits.read().threads)));
             GroupLimits { version: i64::MIN, limits: SharedLimits::default(), publish, dispatch }
         });
-        // Of two who read at the same time the slower one may have read what is old.
+        // Of two concurrent readers, the slower one may have read an older version.
         if version > group.version || version == -1 {
             let now = since_start();
             group.publish.set(now, publish);

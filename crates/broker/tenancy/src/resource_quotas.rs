@@ -1,4 +1,5 @@
-//! The load that operators expect of bundles. Without a bundle: of all that have no quota of their own.
+//! Resource quotas: the load that operators expect of a bundle. A `bundle` of `None` addresses the default quota, which
+//! applies to all bundles without their own.
 
 use broker_types::{BrokerError, Bundle};
 use metadata::Expected;
@@ -14,7 +15,7 @@ fn path(bundle: Option<&Bundle>) -> String {
 }
 
 impl Tenancy {
-    /// The one that holds.
+    /// Returns the effective quota: the bundle's own, else the stored default, else [`ResourceQuota::INITIAL`].
     pub async fn resource_quota(&self, bundle: Option<&Bundle>) -> Result<ResourceQuota, BrokerError> {
         let found = match self.read(&path(bundle)).await? {
             None if bundle.is_some() => self.read(&path(None)).await?,
@@ -23,7 +24,7 @@ impl Tenancy {
         Ok(found.map_or(ResourceQuota::INITIAL, |(quota, _)| quota))
     }
 
-    /// `None`: it is removed, if it is there.
+    /// Stores a quota, or removes it (if it exists) when `quota` is `None`.
     pub async fn set_resource_quota(
         &self,
         bundle: Option<&Bundle>,

@@ -1,4 +1,4 @@
-//! What the metadata store holds of a topic, in the shape of the admin REST (the field names are public).
+//! A topic's stored metadata in the shape that the admin REST API returns. The field names are public API.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use managed_ledger::formats::NestedPositionInfo;
 use managed_ledger::{StoredCursor, StoredManagedLedger};
 use serde::Serialize;
 
-/// A managed ledger's node and those of its cursors. Of a partitioned topic only `partitions` says something.
+/// The metadata nodes of a managed ledger and its cursors. For a partitioned topic only `partitions` is meaningful.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoredTopicInfo {
@@ -28,7 +28,7 @@ pub struct StoredTopicInfo {
     pub partitions: Option<BTreeMap<String, StoredTopicInfo>>,
 }
 
-/// The open ledger has no entries, size and close time yet.
+/// One ledger of a topic. The open ledger has no entry count, size or close time yet.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoredLedgerInfo {
@@ -37,12 +37,13 @@ pub struct StoredLedgerInfo {
     pub entries: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<i64>,
-    /// Unix milliseconds.
+    /// Close time in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timestamp: Option<i64>,
     pub is_offloaded: bool,
 }
 
+/// The position of an entry.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoredPosition {
@@ -50,13 +51,14 @@ pub struct StoredPosition {
     pub entry_id: i64,
 }
 
+/// The metadata node of a cursor.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoredCursorInfo {
     pub version: i64,
     pub creation_date: String,
     pub modification_date: String,
-    /// -1: this is the whole truth. Else the truth is in that ledger.
+    /// The ledger that holds the cursor's current state, or -1 if this node holds all of it.
     pub cursors_ledger_id: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mark_delete: Option<StoredPosition>,
@@ -64,7 +66,7 @@ pub struct StoredCursorInfo {
     pub individual_deleted_messages: Option<Vec<StoredRange>>,
 }
 
-/// Without `from`, with `to`.
+/// A range of acknowledged entries that excludes `from` and includes `to`.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct StoredRange {
     pub from: StoredPosition,

@@ -1,4 +1,4 @@
-//! Which topics there are.
+//! The metadata that records which topics exist.
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
@@ -18,12 +18,12 @@ fn partitioned_path(topic: &TopicName) -> String {
 }
 
 impl Tenancy {
-    /// `None`: not a partitioned topic (or one that is being deleted).
+    /// Returns the metadata of a partitioned topic, or `None` if the topic is not partitioned or is being deleted.
     pub async fn partitioned(&self, topic: &TopicName) -> Result<Option<PartitionedTopicMetadata>, BrokerError> {
         Ok(self.partitioned_or_deleted(topic).await?.filter(|metadata| !metadata.deleted))
     }
 
-    /// Also of one that is being deleted, or whose deletion was cut short.
+    /// Like [`Self::partitioned`], but includes a topic that is being deleted or whose deletion was interrupted.
     pub async fn partitioned_or_deleted(
         &self,
         topic: &TopicName,
@@ -31,7 +31,7 @@ impl Tenancy {
         Ok(self.read(&partitioned_path(topic)).await?.map(|(metadata, _)| metadata))
     }
 
-    /// Answers false when it is there already.
+    /// Creates the metadata of a partitioned topic. Returns false if it already exists.
     pub async fn create_partitioned(
         &self,
         topic: &TopicName,
@@ -40,8 +40,8 @@ impl Tenancy {
         self.create_object(&partitioned_path(topic), metadata).await
     }
 
-    /// Reads, changes and writes it (again when somebody else was faster); answers what it was before. `None`: there is no
-    /// such topic, or it is being deleted.
+    /// Updates the metadata by read-modify-write, retrying on a version conflict, and returns the previous value.
+    /// Returns `None` if the topic does not exist or is being deleted.
     pub async fn change_partitioned(
         &self,
         topic: &TopicName,
@@ -66,7 +66,7 @@ impl Tenancy {
         }
     }
 
-    /// Takes back the mark of a deletion that failed.
+    /// Clears the `deleted` flag after a deletion has failed.
     pub async fn undelete_partitioned(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let path = partitioned_path(topic);
         match self.read::<PartitionedTopicMetadata>(&path).await? {
@@ -78,6 +78,7 @@ impl Tenancy {
         }
     }
 
+    /// Deletes the metadata of a partitioned topic, but not its partitions. Idempotent.
     pub async fn delete_partitioned(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let path = partitioned_path(topic);
         match self.store.delete(&path, Expected::Any).await {
@@ -86,7 +87,7 @@ impl Tenancy {
         }
     }
 
-    /// Puts a partition on the lists although nothing is stored of it yet.
+    /// Creates an empty node for a partition, so that topic lists include it before its managed ledger exists.
     pub async fn promise(&self, partition: &TopicName) -> Result<(), BrokerError> {
         let path = format!("/managed-ledgers/{}", partition.managed_ledger_name());
         match self.store.put(&path, Bytes::new(), Expected::Absent).await {
@@ -95,7 +96,7 @@ impl Tenancy {
         }
     }
 
-    /// Takes a partition off the lists if nothing was ever stored of it.
+    /// Deletes a partition's placeholder node, unless its managed ledger has been created.
     pub async fn break_promise(&self, partition: &TopicName) -> Result<(), BrokerError> {
         let path = format!("/managed-ledgers/{}", partition.managed_ledger_name());
         let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
@@ -106,33 +107,34 @@ impl Tenancy {
         }
     }
 
-    /// Whether the topic's managed ledger is there. Partitions of a partitioned topic come into being on first use.
+    /// Returns whether the topic's managed ledger exists. Partitions of a partitioned topic are created on first use.
     pub async fn managed_ledger_exists(&self, topic: &TopicName) -> Result<bool, BrokerError> {
         let path = format!("/managed-ledgers/{}", topic.managed_ledger_name());
         let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
         Ok(node.is_some_and(|node| !node.value.is_empty()))
     }
 
-    /// Changes of what the metadata say about a persistent topic.
+    /// Watches the metadata of a persistent topic.
     pub fn watch_topic(&self, topic: &TopicName) -> Watch {
         self.store.watch(&format!("/managed-ledgers/{}", topic.managed_ledger_name()))
     }
 
-    /// What is stored of a persistent topic, open or not; `None` if there is none.
+    /// Returns the stored metadata of a persistent topic, whether it is open or not, or `None` if it does not exist.
     pub async fn stored_info(&self, topic: &TopicName) -> Result<Option<StoredTopicInfo>, BrokerError> {
         let stored = ManagedLedger::stored(&*self.store, &topic.managed_ledger_name()).await;
         let stored = stored.map_err(|error| {
-            BrokerError::new(BrokerErrorKind::Metadata, format!("cannot read what is stored of {topic}: {error}"))
+            BrokerError::new(BrokerErrorKind::Metadata, format!("cannot read the stored metadata of {topic}: {error}"))
         })?;
         Ok(stored.map(StoredTopicInfo::from))
     }
 
-    /// Names of the persistent topics with a managed ledger, in the order of the metadata.
+    /// Lists the persistent topics that have a managed ledger node, in the order of the metadata store.
     pub async fn persistent_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
         let path = format!("/managed-ledgers/{}/persistent", namespace.as_str());
         Ok(decode_names(Domain::Persistent, namespace, &self.children(&path).await?))
     }
 
+    /// Lists the base names of a namespace's partitioned topics in one domain.
     pub async fn partitioned_topics(
         &self,
         domain: Domain,
@@ -144,7 +146,7 @@ impl Tenancy {
 }
 
 fn decode_names(domain: Domain, namespace: &NamespaceName, encoded: &[String]) -> Vec<TopicName> {
-    // A node whose name no topic could have was not written by a broker: it is no topic.
+    // A node whose name is not a valid topic name was not written by a broker, and is skipped.
     let decode = |name: &String| TopicName::of(domain, namespace, &decode_form(name)?).ok();
     encoded.iter().filter_map(decode).collect()
 }

@@ -1,4 +1,4 @@
-//! Which brokers may have a namespace, and which of them is best. Pure.
+//! Decides which brokers may own a namespace's bundles, and which of them is best. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,10 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use policies::{FailureDomain, IsolationPolicies, IsolationPolicy, UnloadScope};
 use regex::Regex;
 
-/// The isolation policies of a cluster, in the order of their names.
+/// The compiled isolation policies of a cluster, ordered by name.
 pub struct Isolation(pub Vec<Rule>);
 
-/// One of them, ready to be asked.
+/// One isolation policy with its regular expressions compiled.
 pub struct Rule {
     pub name: String,
     namespaces: Patterns,
@@ -19,7 +19,7 @@ pub struct Rule {
 }
 
 impl Isolation {
-    /// Leaves out those with an expression that cannot be read.
+    /// Compiles the policies. One with an invalid regular expression is skipped and reported to `unreadable`.
     pub fn new(policies: &IsolationPolicies, mut unreadable: impl FnMut(BrokerError)) -> Isolation {
         Isolation(
             policies
@@ -29,12 +29,12 @@ impl Isolation {
         )
     }
 
-    /// The first that is about the namespace.
+    /// Returns the first policy that matches the namespace.
     pub fn of(&self, namespace: &str) -> Option<&Rule> {
         self.0.iter().find(|rule| rule.namespaces.has(namespace))
     }
 
-    /// Those of the running brokers that may take its bundles.
+    /// Returns the running brokers that may own the namespace's bundles.
     pub(super) fn allowed<'b>(&self, namespace: &str, running: &[&'b str]) -> Vec<&'b str> {
         let running = running.iter().copied();
         let Some(rule) = self.of(namespace) else {
@@ -56,16 +56,18 @@ impl Rule {
         })
     }
 
+    /// Returns whether the broker id (`host:port`) or its host matches a primary pattern.
     pub fn is_primary(&self, broker: &str) -> bool {
         self.primary.has_broker(broker)
     }
 
+    /// Returns whether the broker id (`host:port`) or its host matches a secondary pattern.
     pub fn is_secondary(&self, broker: &str) -> bool {
         self.secondary.has_broker(broker)
     }
 }
 
-/// Regular expressions, of which one has to match a whole name.
+/// A list of regular expressions. A name matches if one of them matches the whole name.
 pub(super) struct Patterns(Vec<Regex>);
 
 impl Patterns {
@@ -73,14 +75,15 @@ impl Patterns {
         let read = |text: &String| {
             whole(text).ok_or_else(|| {
                 let message =
-                    format!("`{text}` in isolation policy `{policy}` is no regular expression in the syntax of RE2");
+                    format!("`{text}` in isolation policy `{policy}` is not a valid regular expression (RE2 syntax)");
                 BrokerError::new(BrokerErrorKind::InvalidArgument, message)
             })
         };
         texts.iter().map(read).collect::<Result<_, _>>().map(Patterns)
     }
 
-    /// The namespaces that are placed anew when a policy is set. What cannot be read of the old one has placed nothing.
+    /// Returns the namespaces to unload when a policy is set. Invalid patterns of the old policy are skipped, because
+    /// they never placed a bundle.
     pub(super) fn moved_by(old: Option<&IsolationPolicy>, new: &IsolationPolicy) -> Patterns {
         let before: BTreeSet<&String> = old.iter().flat_map(|old| &old.namespaces).collect();
         let now: BTreeSet<&String> = new.namespaces.iter().collect();
@@ -98,7 +101,7 @@ impl Patterns {
         self.0.iter().any(|pattern| pattern.is_match(name))
     }
 
-    /// By its host, or by host and port.
+    /// Matches a broker by its host, or by host and port.
     fn has_broker(&self, id: &str) -> bool {
         self.has(id) || id.rsplit_once(':').is_some_and(|(host, _)| self.has(host))
     }
@@ -108,17 +111,18 @@ fn whole(pattern: &str) -> Option<Regex> {
     Regex::new(pattern).and_then(|_| Regex::new(&format!("^(?:{pattern})$"))).ok()
 }
 
-/// Where the other namespaces of an anti-affinity group are.
+/// The brokers that own the other namespaces of an anti-affinity group.
 #[derive(Default)]
 pub(super) struct Rivals {
-    /// Each broker once for every such namespace that it has bundles of.
+    /// Lists each broker once for every such namespace of which it owns bundles.
     pub(super) at: Vec<String>,
-    /// Brokers that stand in none are one domain together.
+    /// The failure domains. Brokers that are in none count as one common domain.
     pub(super) domains: BTreeMap<String, FailureDomain>,
 }
 
 impl Rivals {
-    /// How many are in the broker's domain, and how many at itself: the less the better.
+    /// Returns how many of the namespaces are in the broker's failure domain, and how many on the broker itself. Lower
+    /// is better.
     pub(super) fn near(&self, broker: &str) -> (usize, usize) {
         let domain = |broker: &str| self.domains.values().position(|domain| domain.brokers.contains(broker));
         let in_domain = self.at.iter().filter(|other| domain(other) == domain(broker)).count();

@@ -1,4 +1,4 @@
-//! Events as messages: taken out of entries, and published.
+//! Policy events as messages: decoding them from entries, and publishing them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,27 +23,27 @@ use topics::{AccessMode, NewProducer, Outgoing, Peer, Publish};
 use crate::neighbours::asked_at;
 use crate::serving::Broker;
 
-/// Those that events were written with, by version.
+/// Cache of the Avro schemas that events were written with, by version.
 #[derive(Default)]
 pub(super) struct Schemas(HashMap<i64, Arc<avro::Schema>>);
 
-/// One message of the topic.
+/// One message of a `__change_events` topic.
 pub(super) struct StoredEvent {
     pub(super) key: String,
-    /// `None`: a null value.
+    /// The encoded event, or `None` for a null value.
     pub(super) value: Option<Bytes>,
-    /// `None`: our own.
+    /// The writer's schema version. `None` means the built-in schema.
     pub(super) schema_version: Option<i64>,
 }
 
-/// As brokers of the original register those of their own topics.
+/// Builds the schema in the form in which Pulsar's brokers register it for their system topics.
 fn schema(avro: &'static str) -> Schema {
     let properties = events::SCHEMA_PROPERTIES.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     Schema { kind: SchemaType::Avro, data: Bytes::from_static(avro.as_bytes()), properties }
 }
 
 impl Broker {
-    /// For what another broker serves.
+    /// Creates a client for topics that another broker serves.
     pub(crate) fn client_of(&self, owner: &NamespaceEphemeralData) -> Result<client::Client, BrokerError> {
         let neighbours = self.inner().neighbours.get();
         let url = match neighbours {
@@ -63,14 +63,14 @@ pub(super) fn position(id: MessageId) -> Position {
 }
 
 fn damaged(error: impl std::fmt::Display) -> BrokerError {
-    BrokerError::new(BrokerErrorKind::Metadata, format!("an entry cannot be understood: {error}"))
+    BrokerError::new(BrokerErrorKind::Metadata, format!("cannot decode an entry: {error}"))
 }
 
 impl Broker {
-    /// The events of an entry; none if it is damaged, or no broker's.
+    /// Returns the events of an entry, or none if the entry is corrupt or was not written by a broker.
     pub(super) fn events_in(&self, topic: &TopicName, entry: Bytes) -> Vec<StoredEvent> {
         self.messages_in(entry).unwrap_or_else(|error| {
-            tracing::error!(%topic, %error, "skipping an entry with policies of topics");
+            tracing::error!(%topic, %error, "skipping an unreadable entry of topic-level policies");
             Vec::new()
         })
     }
@@ -83,7 +83,7 @@ impl Broker {
             decompress(metadata.compression(), &stored, size, self.config().max_message_bytes).map_err(damaged)?;
         let version = metadata.schema_version.as_deref().and_then(|bytes| bytes.try_into().ok());
         let schema_version = version.map(i64::from_be_bytes);
-        // Without a key it is about no topic.
+        // A message without a key does not refer to any topic.
         let event = |key: Option<String>, is_null: bool, body: Bytes| {
             key.map(|key| StoredEvent { key, value: (!is_null).then_some(body), schema_version })
         };
@@ -100,8 +100,10 @@ impl Broker {
         Ok(events)
     }
 
+    /// Returns the Avro schema that events of this schema version were written with.
+    ///
     /// # Errors
-    /// The schema cannot be read now.
+    /// The schema cannot be read at the moment.
     pub(super) async fn schema_of_events(
         &self,
         topic: &TopicName,
@@ -115,7 +117,7 @@ impl Broker {
         }
         let schema = match self.schema(topic, Some(version)).await? {
             Some(stored) => avro::Schema::parse(&stored.schema.data).map(Arc::new).unwrap_or_else(|error| {
-                tracing::error!(%topic, version, %error, "cannot understand the schema of policies: trying our own");
+                tracing::error!(%topic, version, %error, "cannot parse the schema of topic-level policies: trying the built-in schema");
                 ours()
             }),
             None => ours(),
@@ -124,7 +126,7 @@ impl Broker {
         Ok(schema)
     }
 
-    /// Returns when the event is durable. `avro`: the schema of its value.
+    /// Publishes an event and returns when it is durable. `avro` is the schema of its value.
     pub(crate) async fn publish_event(
         &self,
         topic: &TopicName,
@@ -148,7 +150,7 @@ impl Broker {
             let message = format!("cannot write to {topic} at {}: {}", owner.native_url, Chain(error));
             BrokerError::new(BrokerErrorKind::ServiceNotReady, message)
         };
-        // Versions are the same at every broker.
+        // Schema versions are the same on every broker, so the schema can be registered here.
         let version = self.register_schema(topic, &schema(avro)).await?;
         let client = self.client_of(owner)?;
         let options = client::ProducerOptions {
@@ -199,7 +201,7 @@ impl Broker {
             outbox: outbox.clone(),
         };
         let (producer, created) = self.create_producer(request).await?;
-        #[expect(clippy::disallowed_methods, reason = "the time of publishing is that of the clock")]
+        #[expect(clippy::disallowed_methods, reason = "the publish time is wall-clock time")]
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let metadata = MessageMetadata {
             producer_name: created.name,

@@ -1,4 +1,5 @@
-//! Reads the events of a namespace from the beginning, and what comes after them, for as long as it has topics here.
+//! Reads the policy events of a namespace from the beginning, and keeps following them for as long as the namespace has
+//! topics on this broker.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,18 +17,18 @@ use super::events::{Schemas, StoredEvent, position};
 use super::{Followed, Progress, change_events};
 use crate::serving::Broker;
 
-/// Who takes the topic over gets the time to do so.
+/// Base delay before reading again, which gives the topic's next owner time to take it over.
 const RETURN_AFTER: Duration = Duration::from_millis(300);
 
-/// While nothing comes from another broker: it may not have the topic any more.
+/// How often to check, while no message arrives from another broker, whether that broker still owns the topic.
 const LOOK_AROUND: Duration = Duration::from_secs(1);
 
-/// Messages on their way.
+/// Maximum number of messages in flight to the reader.
 const PERMITS: u32 = 100;
 
 impl Broker {
     pub(super) async fn follow(self, name: NamespaceName, followed: Arc<Followed>) {
-        // Both may be dropped at any time: whatever was read stays in force.
+        // Both branches may be cancelled at any time: the policies that were read stay in effect.
         tokio::select! {
             () = self.keep_following(&name, &followed) => {}
             () = followed.over.notified() => {}
@@ -38,12 +39,12 @@ impl Broker {
         let Ok(topic) = change_events(name) else { return };
         let mut failures = 0;
         loop {
-            // Before the look: whoever creates the topic after it is noticed.
+            // Watch before checking, so that a creation of the topic after the check is noticed.
             let mut changes = self.inner().tenancy.watch_topic(&topic);
             let result = match self.inner().tenancy.managed_ledger_exists(&topic).await {
                 Ok(true) => self.read_events(&topic, followed).await,
                 Ok(false) => {
-                    // Nobody has set anything in this namespace, which is the rule.
+                    // No topic-level policy was ever set in this namespace, which is the usual case.
                     self.begin_anew(name, TopicPoliciesTable::default(), Position::EARLIEST, followed);
                     if changes.next().await.is_none() {
                         return;
@@ -56,24 +57,24 @@ impl Broker {
             if let Err(error) = result
                 && failures % 10 == 3
             {
-                // Brokers come and go: only what lasts is worth a line.
-                tracing::error!(%topic, error = %Chain(&error), "cannot read the policies of topics: what was known stays in force");
+                // Brief failures are normal when brokers restart, so only lasting ones are logged.
+                tracing::error!(%topic, error = %Chain(&error), "cannot read topic-level policies: the last known ones stay in effect");
             }
             tokio::time::sleep(RETURN_AFTER * (failures + 1).min(20)).await;
         }
     }
 
-    /// Puts everything in force that was read from the beginning to `read_to`.
+    /// Replaces all topic-level policies with `table`, which was read from the beginning up to `read_to`.
     fn begin_anew(&self, name: &NamespaceName, table: TopicPoliciesTable, read_to: Position, followed: &Followed) {
         let is_news = followed.in_force.set_topics(table);
         followed.progress.send_replace(Progress::ReadTo(read_to));
         if is_news {
-            // Topics that did not wait for it are told together.
+            // Topics that opened without waiting for the policies are all notified at once.
             let _ = self.inner().followed.news.send(name.clone());
         }
     }
 
-    /// Returns when the topic moves.
+    /// Reads and applies events until the topic moves to another owner.
     async fn read_events(&self, topic: &TopicName, followed: &Followed) -> Result<(), BrokerError> {
         let name = topic.namespace();
         let mut source = match self.owner(topic).await? {
@@ -82,7 +83,7 @@ impl Broker {
         };
         let end = Some(source.end().await?).filter(|end| end.entry.0 >= 0).unwrap_or(Position::EARLIEST);
         let mut schemas = Schemas::default();
-        // Until the end is reached, what was known before stays in force.
+        // Until the end is reached, the previously known policies stay in effect.
         let mut table = Some(TopicPoliciesTable::default());
         let mut read_to = Position::EARLIEST;
         loop {
@@ -102,9 +103,9 @@ impl Broker {
                 match applied {
                     Ok(Some(changed)) if table.is_none() => self.tell_topic(&changed, followed),
                     Ok(_) => {}
-                    // The others must not suffer: what was set before stays in force for this topic.
+                    // One bad event must not affect other topics. Its own topic keeps its previous policies.
                     Err(error) => {
-                        tracing::error!(%topic, %position, key, error = %Chain(&error), "cannot understand an event about the policies of a topic: skipping it");
+                        tracing::error!(%topic, %position, key, error = %Chain(&error), "cannot decode a topic-level policy event: skipping it");
                     }
                 }
             }
@@ -116,7 +117,7 @@ impl Broker {
     }
 }
 
-/// Where the events come from.
+/// The source of the events: the topic on this broker, or a reader connected to its owner.
 enum Source {
     Here { consumer: ConsumerHandle, outbox: Arc<Outbox>, arrived: VecDeque<Outgoing> },
     There { reader: client::Reader, owner: Arc<NamespaceEphemeralData> },
@@ -140,7 +141,7 @@ impl Source {
         Ok(Source::There { reader: opened.map_err(|error| cannot_read(&owner, &error))?, owner })
     }
 
-    /// The last message there is now.
+    /// Returns the position of the topic's current last message.
     async fn end(&self) -> Result<Position, BrokerError> {
         match self {
             Source::Here { consumer, .. } => Ok(consumer.last_message_id().await?.position),
@@ -151,7 +152,7 @@ impl Source {
         }
     }
 
-    /// The messages of the next entry; `None`: the topic moves.
+    /// Returns the messages of the next entry, or `None` if the topic is moving.
     async fn next(
         &mut self,
         broker: &Broker,
@@ -186,7 +187,7 @@ impl Source {
                         let event = key.map(|key| StoredEvent { key, value, schema_version: message.schema_version });
                         return Ok(Some((at, event.into_iter().collect())));
                     }
-                    // The reader would look for the topic at a broker that may be gone.
+                    // Check the owner, because the reader would look the topic up at a broker that may be gone.
                     Err(_) => match broker.owner(topic).await? {
                         (_, Owner::Other(now)) if now.native_url == owner.native_url => {}
                         _ => return Ok(None),
@@ -198,7 +199,7 @@ impl Source {
 }
 
 fn cannot_read(owner: &NamespaceEphemeralData, error: &dyn std::error::Error) -> BrokerError {
-    let message = format!("cannot read it at {}: {}", owner.native_url, Chain(error));
+    let message = format!("cannot read the topic at {}: {}", owner.native_url, Chain(error));
     BrokerError::new(BrokerErrorKind::Unknown, message)
 }
 

@@ -1,6 +1,8 @@
-//! Policies of single topics: read from the topic `__change_events` of each namespace that is served here, and written there.
+//! Topic-level policies. They are read from and written to the `__change_events` topic of each namespace that this
+//! broker serves.
 //!
-//! Whoever opens a topic waits until they are known, but not for long: a namespace must not stand still because of its policies.
+//! Opening a topic waits until its policies are known, but only for a limited time: a namespace must not become
+//! unavailable because its policies cannot be read.
 
 mod events;
 mod following;
@@ -21,36 +23,37 @@ use topics::Command;
 
 use crate::serving::{Broker, HEARTBEAT_TENANT};
 
-/// So long the first topic of a namespace waits for the policies of its topics; whoever comes later does not wait again.
+/// How long the first topic of a namespace waits for the topic-level policies. Topics that are opened later do not wait
+/// again.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A change that is written is read back within milliseconds.
+/// Timeout for reading back a written change, which normally takes milliseconds.
 const READ_BACK: Duration = Duration::from_secs(10);
 
-/// The policies of topics, by namespace.
+/// The namespaces whose topic-level policies this broker follows.
 pub(crate) struct FollowedNamespaces {
     all: Mutex<HashMap<NamespaceName, Arc<Followed>>>,
-    /// Namespaces whose own policies are to be looked at again.
+    /// Queue of the namespaces whose policies are to be read again and pushed to their topics.
     news: mpsc::UnboundedSender<NamespaceName>,
 }
 
-/// A namespace that has topics here.
+/// The policy state of a namespace that has topics on this broker.
 pub(crate) struct Followed {
     pub(crate) in_force: Arc<InForce>,
     progress: watch::Sender<Progress>,
-    /// Who changes something begins with what the one before has left.
+    /// Serializes policy changes, so that each one starts from the result of the previous one.
     turn: tokio::sync::Mutex<()>,
-    /// The namespace is gone.
+    /// Notified when the namespace has been deleted.
     over: Notify,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
-    /// Topics wait.
+    /// The policies are being loaded, and topics wait for them.
     Beginning,
-    /// Topics do not wait any longer.
+    /// The policies are not loaded, but topics no longer wait for them.
     Late,
-    /// Everything up to there is in force.
+    /// All events up to this position are in effect.
     ReadTo(Position),
 }
 
@@ -85,13 +88,13 @@ impl Followed {
         }
     }
 
-    /// Waits until the policies of all topics are known, or have kept everybody waiting for long enough.
+    /// Waits until the policies of all topics are known, or until [`INITIAL_LOAD_TIMEOUT`] has passed.
     async fn settled(&self, name: &NamespaceName) {
         if *self.progress.borrow() != Progress::Beginning {
             return;
         }
         let mut progress = self.progress.subscribe();
-        // It cannot end before this does.
+        // The sender is part of `self`, so the channel cannot close during this wait.
         let settled = progress.wait_for(|progress| *progress != Progress::Beginning);
         if tokio::time::timeout(PATIENCE, settled).await.is_err() {
             let gives_up = self.progress.send_if_modified(|progress| {
@@ -102,7 +105,7 @@ impl Followed {
                 gives_up
             });
             if gives_up {
-                tracing::error!(namespace = %name, "cannot read the policies of topics in time: topics open without their own, which come into force when they are read");
+                tracing::error!(namespace = %name, "timeout reading topic-level policies: topics open without them, and the policies take effect once they are read");
             }
         }
     }
@@ -114,24 +117,24 @@ fn change_events(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
 }
 
 impl Broker {
-    /// The policies in force in the namespace of a topic, with those of single topics.
+    /// Returns the effective policies of a topic's namespace, including the topic-level ones.
     pub(crate) async fn in_force(&self, topic: &TopicName, namespace: &Namespace) -> Arc<InForce> {
         let name = topic.namespace();
         let followed = self.followed(&name, namespace);
-        // The policies themselves lie in a system topic.
+        // System topics do not wait, because the policies themselves are stored in one.
         if !is_system(topic) {
             followed.settled(&name).await;
         }
         followed.in_force.clone()
     }
 
-    /// What counts for the topic.
+    /// Returns the policies that are in effect for the topic.
     pub async fn effective_policies(&self, topic: &TopicName) -> Result<Arc<Effective>, BrokerError> {
         let namespace = self.namespace_of(topic).await?;
         Ok(self.in_force(topic, &namespace).await.of(topic))
     }
 
-    /// Topics by which a broker checks itself have none.
+    /// Returns whether topic-level policies apply in a namespace. The heartbeat namespace has none.
     fn keeps_topic_policies(&self, name: &NamespaceName) -> bool {
         self.config().topic_policies && !self.is_heartbeat(name)
     }
@@ -147,7 +150,7 @@ impl Broker {
             all.insert(name.clone(), followed.clone());
             followed
         };
-        // Its policies may have changed since they were read, when nobody was here to be told.
+        // The namespace's policies may have changed since they were read, while there was no entry here to update.
         let _ = self.inner().followed.news.send(name.clone());
         if !self.keeps_topic_policies(name) {
             followed.progress.send_replace(Progress::Late);
@@ -158,11 +161,11 @@ impl Broker {
         followed
     }
 
-    /// Hands new policies of namespaces to their topics.
+    /// Pushes the current policies of these namespaces to their open topics.
     pub(crate) async fn tell_policies(&self, names: &[NamespaceName]) -> Result<(), BrokerError> {
         for name in names {
             self.give_up_split_bundles(name).await?;
-            // Without it no topic has been opened here.
+            // If the namespace is not followed, none of its topics has been opened on this broker.
             let Some(followed) = self.inner().followed.get(name) else { continue };
             match self.inner().tenancy.namespace(name).await? {
                 Some(namespace) => {
@@ -186,7 +189,8 @@ impl Broker {
         }
     }
 
-    /// The policies that were set for the topic itself. Only its owner is asked: others may be behind.
+    /// Returns the policies that were set on the topic itself. Only the topic's owner answers, because other brokers
+    /// may lag behind.
     pub async fn topic_policies(
         &self,
         topic: &TopicName,
@@ -196,8 +200,11 @@ impl Broker {
         Ok(followed.in_force.own(topic, scope))
     }
 
-    /// Reads, changes and writes the policies of a topic. On return they are durable and in force here; on other brokers
-    /// within moments. `ServiceNotReady`: they cannot be read, or nobody knows whether they were written; try again.
+    /// Updates a topic's policies by read-modify-write. On return they are durable and in effect on this broker; other
+    /// brokers follow shortly.
+    ///
+    /// # Errors
+    /// `ServiceNotReady` if the policies cannot be read or the outcome of the write is unknown. Retry.
     pub async fn change_topic_policies<E: From<BrokerError>>(
         &self,
         topic: &TopicName,
@@ -216,13 +223,14 @@ impl Broker {
                     BrokerError::new(BrokerErrorKind::InvalidArgument, ledger::Chain(&error).to_string())
                 })?;
             self.write_event(&topic.namespace(), event, &followed).await?;
-            // The first event of a namespace is read in one go with all others, of which open topics hear a moment later.
+            // The first event of a namespace is loaded by the initial read, which notifies open topics slightly later.
+            // Notify this one now.
             self.tell_topic(&topic.partitioned_topic(), &followed);
         }
         Ok(())
     }
 
-    /// The topic is gone, and a later one of its name begins without its policies.
+    /// Removes the grants and policies of a deleted topic, so that a later topic of that name starts without them.
     pub(crate) async fn drop_topic_policies(&self, topic: &TopicName) {
         if let Err(error) = self.drop_grants(topic).await {
             tracing::warn!(%topic, %error, "cannot delete the grants of a topic that was deleted: revoke them");
@@ -247,17 +255,19 @@ impl Broker {
             Ok::<(), BrokerError>(())
         };
         if let Err(error) = dropped.await {
-            tracing::warn!(%topic, %error, "cannot delete the policies of a topic that was deleted: a new one of its name will have them");
+            tracing::warn!(%topic, %error, "cannot delete the policies of a deleted topic: a new topic of the same name will inherit them");
         }
     }
 
-    /// Of the topic's namespace, when this broker owns the topic and everything that was set has been read.
+    /// Returns the policy state of the topic's namespace, provided that this broker owns the topic and has read all
+    /// stored policies.
     async fn known_policies(&self, topic: &TopicName) -> Result<Arc<Followed>, BrokerError> {
         if !self.config().topic_policies {
             let message = "Topic level policies is disabled, to enable the topic level policy and retry.";
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         }
-        // Java brokers send everybody to the same one, so that changes do not cross.
+        // Pulsar's brokers also send all requests to the topic's owner, so that concurrent changes do not overwrite
+        // each other.
         let (namespace, owner) = self.owner(topic).await?;
         if let Owner::Other(other) = owner {
             return Err(crate::serving::elsewhere(topic, &other));
@@ -270,13 +280,13 @@ impl Broker {
         let followed = self.followed(&name, namespace);
         followed.settled(&name).await;
         if !matches!(*followed.progress.borrow(), Progress::ReadTo(_)) {
-            let message = format!("the policies of topics in {name} cannot be read at the moment");
+            let message = format!("the topic-level policies of {name} cannot be read at the moment");
             return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
         }
         Ok(followed)
     }
 
-    /// Returns when the event was read back, and so counts here.
+    /// Publishes an event and waits until it has been read back, so that it is in effect on this broker.
     async fn write_event(&self, name: &NamespaceName, event: Event, followed: &Followed) -> Result<(), BrokerError> {
         let topic = change_events(name)?;
         let position = self.publish_event(&topic, policies::events::SCHEMA_TEXT, event).await?;
@@ -285,7 +295,7 @@ impl Broker {
         match tokio::time::timeout(READ_BACK, read).await {
             Ok(_) => Ok(()),
             Err(_) => {
-                let message = format!("the policies were written to {topic}, and are not in force yet");
+                let message = format!("the policies were written to {topic}, but are not in effect yet");
                 Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))
             }
         }

@@ -1,7 +1,8 @@
-//! Tells brokers of the original that a topic has transactions.
+//! Signals to Pulsar (Java) brokers that a topic has transactions.
 //!
-//! They take a topic without a snapshot for one without transactions, and would deliver what is aborted or open. So each gets a
-//! snapshot that knows nothing: whoever finds it reads the whole log. Our brokers read none.
+//! Pulsar's brokers assume that a topic without a transaction buffer snapshot has no transactions, and would deliver
+//! aborted or uncommitted messages. Each such topic therefore gets an empty snapshot, which makes them read the whole
+//! log. Hulse's brokers never read snapshots.
 
 use broker_types::{BrokerError, BrokerErrorKind, is_system};
 use policies::events::Event;
@@ -11,15 +12,15 @@ use transactions::formats::snapshots::{SNAPSHOT_SCHEMA, SNAPSHOTS, write_snapsho
 
 use crate::serving::Broker;
 
-/// So many topics are remembered; the snapshot of one that is forgotten is written again.
+/// Maximum number of topics remembered as announced. The snapshot of a forgotten topic is written again.
 const MAX_ANNOUNCED: usize = 200_000;
 
 impl Broker {
-    /// To be called before a producer with transactions is let in. It always writes: the topic may have been deleted since the last
-    /// time, with its snapshot.
+    /// Writes the topic's empty snapshot. Call this before accepting a transactional producer. It always writes,
+    /// because the topic may have been deleted with its snapshot since the last call.
     ///
     /// # Errors
-    /// `ServiceNotReady`: try again.
+    /// `ServiceNotReady`: retry.
     pub async fn announce_transactions(&self, topic: &TopicName) -> Result<(), BrokerError> {
         if !self.announces(topic) {
             return Ok(());
@@ -29,7 +30,8 @@ impl Broker {
         };
         let snapshots =
             TopicName::of(Domain::Persistent, &topic.namespace(), SNAPSHOTS).map_err(|error| cannot(&error))?;
-        // The original makes it a partitioned one where new topics are, and reads all partitions.
+        // Pulsar creates the snapshot topic as partitioned if that is the default for new topics, and reads all
+        // partitions.
         let is_partitioned = self.partitioned_metadata(&snapshots).await?.is_some();
         let snapshots = if is_partitioned { snapshots.partition(0) } else { snapshots };
         let value = write_snapshot(topic.as_str(), Position::new(-1, -1), std::iter::empty());
@@ -44,13 +46,14 @@ impl Broker {
         Ok(())
     }
 
-    /// The same before a marker, for producers that do not say that they have transactions.
+    /// Writes the snapshot before a transaction marker unless that was done already, for producers that do not declare
+    /// that they use transactions.
     pub(super) async fn announce_once(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let is_due = self.announces(topic) && !self.inner().coordinators.announced.lock().contains(topic);
         if is_due && self.is_stored_or_open(topic).await? { self.announce_transactions(topic).await } else { Ok(()) }
     }
 
-    /// No other broker ever has the topics of one that is alone.
+    /// Returns whether the topic needs a snapshot. The topics of a standalone broker never move to another broker.
     fn announces(&self, topic: &TopicName) -> bool {
         !self.config().founds_cluster && self.has_transactions() && topic.is_persistent() && !is_system(topic)
     }

@@ -1,4 +1,5 @@
-//! The shell of a coordinator: gives it the clock, its log, and a way to the topics.
+//! The driver of a transaction coordinator: it provides the state machine with the clock, its log and access to the
+//! topics.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,20 +18,22 @@ use super::recovering::recover;
 use super::{ActiveTransaction, CoordinatorStats, log_of};
 use crate::serving::{Broker, Creation};
 
-/// The node of the log names an id so far ahead that none has been given out behind it. It stays when all records are gone.
+/// Number of transaction ids that are reserved at once. The log's metadata node stores the end of the reserved range,
+/// beyond which no id has been issued. That value survives when all records are deleted.
 const RESERVED: u64 = 1 << 20;
 
-/// So long the last record of a transaction waits for company. Nobody waits for it, but whoever begins the next one would wait for its sync.
+/// How long the final record of a transaction is held back to share a commit with the next record. No request waits for
+/// it, but the next transaction would otherwise have to wait for its fsync.
 const LAST_RECORD_MS: u64 = 5;
 
-/// What comes back to a coordinator from its own tasks.
+/// A result that the driver's own tasks send back to it.
 enum News {
     Told(TxnId, Participant, bool),
-    /// Ids below that may be given out; `None`: that could not be written.
+    /// Ids below this value may be issued. `None` means that the reservation could not be written.
     Reserved(Option<u64>),
 }
 
-/// A question for a coordinator.
+/// A command for a running coordinator.
 pub(super) enum Asked {
     Request { what: Request, reply: oneshot::Sender<Result<TxnId, Refusal>> },
     Stats(oneshot::Sender<CoordinatorStats>),
@@ -42,19 +45,19 @@ pub(super) struct Coordinating {
     id: u64,
     core: Coordinator,
     log: RecordLog,
-    /// What follows from the log.
+    /// Effects that remain to be performed, initially those of the recovery.
     effects: Vec<Effect>,
     waiting: HashMap<RequestId, oneshot::Sender<Result<TxnId, Refusal>>>,
     requests: u64,
     topic: TopicName,
-    /// Below that ids may be given out.
+    /// Ids below this value may be issued.
     reserved: u64,
     is_reserving: bool,
     recovered_ms: (u64, u64),
 }
 
 impl Coordinating {
-    /// Reads the log.
+    /// Recovers the coordinator from its log.
     pub(super) async fn begin(broker: &Broker, id: u64, max_active: Option<usize>) -> Result<Self, BrokerError> {
         let (topic, began_ms) = (log_of(id), unix_ms());
         let (log, mut core, forgotten) = recover(broker, id, max_active).await?;
@@ -66,7 +69,7 @@ impl Coordinating {
         if !forgotten.is_empty() {
             log.forget(forgotten);
         }
-        tracing::info!(coordinator = id, open = core.active().count(), "coordinator of transactions begins");
+        tracing::info!(coordinator = id, open = core.active().count(), "transaction coordinator started");
         let (broker, waiting) = (broker.clone(), HashMap::new());
         Ok(Self {
             broker,
@@ -83,11 +86,12 @@ impl Coordinating {
         })
     }
 
-    /// Ends with its log: whoever asks then begins anew.
+    /// Runs until the log is closed or fails. The next request then starts the coordinator again.
     pub(super) async fn run(mut self, mut asked: mpsc::Receiver<Asked>) {
         let (tell, mut told) = mpsc::unbounded_channel();
         self.perform(&tell);
-        // One timer for all turns, which is only ever put forward: a row of transactions sets it once in a while, not for each.
+        // One timer serves all iterations and is only ever moved earlier, so a series of transactions sets it
+        // occasionally rather than once each.
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut alarm_ms = None;
         while self.core.newest().is_none_or(|newest| newest < self.reserved) {
@@ -99,12 +103,12 @@ impl Coordinating {
                 let wait_ms = due_ms.saturating_sub(unix_ms()).min(60_000);
                 alarm.set(tokio::time::sleep(Duration::from_millis(wait_ms)));
             }
-            // No order matters. None of them loses anything when it is dropped.
+            // The order of the branches does not matter, and all are cancel-safe.
             let event = tokio::select! {
                 written = self.log.next() => match written {
                     Ok(position) => Event::Written(place(position)),
                     Err(error) => {
-                        tracing::info!(coordinator = self.id, %error, "coordinator of transactions ends: it begins anew when somebody asks for it");
+                        tracing::info!(coordinator = self.id, %error, "transaction coordinator stopped: it restarts with the next request");
                         break;
                     }
                 },
@@ -121,7 +125,7 @@ impl Coordinating {
                     None => continue,
                 },
                 () = alarm.as_mut(), if alarm_ms.is_some() => {
-                    // Compared with the time that was asked for: the wall clock may have been set back since.
+                    // Compare with the requested time rather than the clock, which may have been set back since.
                     let rung_ms = alarm_ms.take();
                     if self.log.flush_ms().is_some_and(|due_ms| Some(due_ms) <= rung_ms) {
                         self.log.flush();
@@ -136,7 +140,7 @@ impl Coordinating {
         self.perform(&tell);
     }
 
-    /// `None`: it changes nothing, and is answered.
+    /// Converts a command into an event. A read-only query is answered here and gives `None`.
     fn event_of(&mut self, asked: Asked) -> Option<Event> {
         let active = self.core.active().filter(|one| !matches!(one.status, Status::Committed | Status::Aborted));
         match asked {
@@ -172,7 +176,7 @@ impl Coordinating {
         None
     }
 
-    /// Long before the reserved ids are used up.
+    /// Reserves more ids in the background, long before the current reservation is used up.
     fn reserve_more(&mut self, tell: &mpsc::UnboundedSender<News>) {
         let is_enough = self.core.newest().is_none_or(|newest| newest + RESERVED / 2 < self.reserved);
         if is_enough || std::mem::replace(&mut self.is_reserving, true) {
@@ -180,7 +184,7 @@ impl Coordinating {
         }
         let (broker, topic, tell) = (self.broker.clone(), self.topic.clone(), tell.clone());
         let reserved = self.reserved + RESERVED;
-        // Ends with the topic's answer, or with the topic.
+        // The task ends when the topic answers or closes.
         drop(tokio::task::spawn_local(async move {
             let result = reserve(&broker, &topic, reserved).await;
             let _ = tell.send(News::Reserved(result.is_ok().then_some(reserved)));
@@ -197,15 +201,15 @@ impl Coordinating {
                 Effect::Forget(records) => self.log.forget(records.into_iter().map(position_of)),
                 Effect::Answer { request, result } => {
                     self.broker.inner().coordinators.given_out.lock().note(self.id, self.core.newest());
-                    // Who asked may have gone.
+                    // The requester may have gone away.
                     self.waiting.remove(&request).map(|reply| reply.send(result));
                 }
                 Effect::Tell { id, participant, outcome, oldest } => {
                     let (broker, tell) = (self.broker.clone(), tell.clone());
-                    // Ends with the topic's answer, or with the topic.
+                    // The task ends when the topic answers or closes.
                     drop(tokio::task::spawn_local(async move {
                         let knows = broker.tell_participant(&participant, id, outcome, oldest).await;
-                        // Without a coordinator its next one asks again.
+                        // If this coordinator has stopped, its next run notifies the participant again.
                         let _ = tell.send(News::Told(id, participant, knows));
                     }));
                 }
@@ -223,7 +227,7 @@ async fn reserve(broker: &Broker, log: &TopicName, reserved: u64) -> Result<(), 
     broker.ask_topic(log, Creation::Never, |reply| TopicRequest::ChangeProperties { changes, reply }).await
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell reads the clock for its core")]
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock for its state machine")]
 fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

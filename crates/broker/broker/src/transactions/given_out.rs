@@ -1,20 +1,21 @@
-//! Which ids of transactions exist. Nobody would ever end one that does not, and readers would wait for it.
+//! Tracks which transaction ids exist. A transaction that was never issued would never be ended, and readers would wait
+//! for it forever.
 
 use std::collections::HashMap;
 
 use pulsar_proto::transaction::TxnId;
 
-/// What a broker knows that has all coordinators, and always had.
+/// The ids that were issued, as known to a broker that runs all coordinators and always has.
 #[derive(Default)]
 pub(super) struct GivenOut {
-    /// By coordinator: the newest sequence.
+    /// The newest issued sequence of each coordinator.
     newest: HashMap<u64, Option<u64>>,
-    /// Coordinators that are not named have no log.
+    /// True once it is known that coordinators missing from `newest` have no log.
     pub(super) is_complete: bool,
 }
 
 impl GivenOut {
-    /// To be called before a client hears of the sequence.
+    /// Records a coordinator's newest sequence. Call this before a client learns of that sequence.
     pub(super) fn note(&mut self, coordinator: u64, newest: Option<u64>) {
         let known = self.newest.entry(coordinator).or_default();
         *known = newest.max(*known);

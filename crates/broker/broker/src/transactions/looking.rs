@@ -1,4 +1,4 @@
-//! What operators want to know about transactions.
+//! Transaction statistics for the admin API.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,19 +16,20 @@ use super::coordinating::Asked;
 use super::log_of;
 use crate::serving::{Broker, Creation};
 
+/// The state of one running transaction coordinator.
 #[derive(Clone, Debug)]
 pub struct CoordinatorStats {
-    /// The newest sequence that was given out.
+    /// The newest sequence that was issued.
     pub newest: Option<u64>,
-    /// Every transaction with a smaller sequence is over everywhere.
+    /// Every transaction with a smaller sequence has ended on all participants.
     pub oldest: u64,
     pub active: u64,
     pub counters: Counters,
-    /// When the reading of its log began and ended, in Unix milliseconds.
+    /// Start and end of the coordinator's recovery, in Unix milliseconds.
     pub recovered_ms: (u64, u64),
 }
 
-/// One that is open, or ends.
+/// A transaction that is open, committing or aborting.
 #[derive(Clone, Debug)]
 pub struct ActiveTransaction {
     pub id: TxnId,
@@ -41,19 +42,19 @@ pub struct ActiveTransaction {
 }
 
 impl Broker {
-    /// Errors as [`Self::connect_coordinator`].
+    /// Returns a coordinator's statistics, starting it if necessary. Fails like [`Self::connect_coordinator`].
     pub async fn coordinator_stats(&self, id: u64) -> Result<CoordinatorStats, BrokerError> {
         self.connect_coordinator(id).await?;
         self.look_at_coordinator(id, Asked::Stats).await
     }
 
-    /// Oldest first. Errors as [`Self::connect_coordinator`].
+    /// Lists a coordinator's active transactions, oldest first. Fails like [`Self::connect_coordinator`].
     pub async fn active_transactions(&self, id: u64) -> Result<Vec<ActiveTransaction>, BrokerError> {
         self.connect_coordinator(id).await?;
         self.look_at_coordinator(id, Asked::Active).await
     }
 
-    /// None begins because of this question.
+    /// Returns the statistics of the coordinators that run on this broker, without starting any.
     pub async fn running_coordinators(&self) -> BTreeMap<u64, CoordinatorStats> {
         let ids: Vec<u64> = self.inner().coordinators.running.lock().keys().copied().collect();
         let mut all = BTreeMap::new();
@@ -68,7 +69,7 @@ impl Broker {
         self.inner().coordinators.ask(id, ask).await.ok_or_else(gone)
     }
 
-    /// Errors as [`Self::connect_coordinator`].
+    /// Returns the statistics of a coordinator's log. Fails like [`Self::connect_coordinator`].
     pub async fn coordinator_log_stats(&self, id: u64) -> Result<LogStats, BrokerError> {
         self.connect_coordinator(id).await?;
         let log = log_of(id);
@@ -76,11 +77,12 @@ impl Broker {
         Ok(LogStats { managed_ledger_name: log.managed_ledger_name(), managed_ledger_internal_stats })
     }
 
-    /// What a topic knows of transactions, and `about` one of them.
+    /// Returns the state of a topic's transaction buffer, with details of the transaction `about` if one is given.
     pub async fn buffer_stats(&self, topic: &TopicName, about: Option<TxnId>) -> Result<BufferStats, BrokerError> {
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Transactions { about, from: None, reply }).await
     }
 
+    /// Returns the state of a subscription's transactional acknowledgements.
     pub async fn pending_ack_stats(
         &self,
         topic: &TopicName,
@@ -89,12 +91,12 @@ impl Broker {
         self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::PendingAcks { reply }).await
     }
 
-    /// `NotFound` while the subscription has no such log.
+    /// Returns the statistics of a subscription's pending-ack log. Fails with `NotFound` while it has none.
     pub async fn pending_ack_log_stats(&self, topic: &TopicName, subscription: &str) -> Result<LogStats, BrokerError> {
         self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::PendingAckLog { reply }).await
     }
 
-    /// Whether a transaction holds an entry, or the message at `index` of it.
+    /// Returns whether a transaction holds an acknowledgement of an entry, or of the message at `index` in it.
     pub async fn message_state(
         &self,
         topic: &TopicName,

@@ -1,4 +1,4 @@
-//! A log that a coordinator keeps: a topic of the system whose entries are its records and nothing else, as the original's are.
+//! The log of a transaction coordinator: a system topic whose entries are bare records, as in Pulsar.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,33 +15,33 @@ use topics::{
 
 use crate::serving::{Broker, Creation};
 
-/// Written by one, read by the same when it begins. The cursor tells which records are needed.
+/// A log with a single writer, which reads it back when it starts. The cursor tracks which records are still needed.
 pub(super) struct RecordLog {
     producer: ProducerHandle,
     consumer: ConsumerHandle,
     outbox: Arc<Outbox>,
     arrived: VecDeque<Outgoing>,
     written: u64,
-    /// They go with the next record that somebody waits for.
+    /// Records that are written together with the next record that a request waits for.
     held_back: Vec<Vec<u8>>,
-    /// Or at that Unix time.
+    /// The Unix time at which the held-back records are written at the latest.
     flush_ms: Option<u64>,
 }
 
-/// What somebody who begins has to know.
+/// An opened log with the contents that recovery needs.
 pub(super) struct Found {
     pub(super) log: RecordLog,
-    /// Oldest first.
+    /// The entries that are still needed, oldest first.
     pub(super) needed: Vec<Unacked>,
-    /// Also if it is not needed.
+    /// The log's last entry, even if it is no longer needed.
     pub(super) last: Option<Bytes>,
 }
 
 impl RecordLog {
-    /// Nobody else writes from here on.
+    /// Opens the log and reads it. From here on there is no other writer.
     pub(super) async fn open(broker: &Broker, topic: &TopicName, cursor: &str) -> Result<Found, BrokerError> {
         let outbox = broker.new_outbox();
-        // The cursor first: without one nothing is kept.
+        // Create the cursor first: without one, no entry is retained.
         let ask = |reply| TopicRequest::Subscribe { request: Box::new(reader(topic, cursor, &outbox)), reply };
         let consumer = broker.ask_topic(topic, Creation::Always, ask).await?;
         let ask = |reply| TopicRequest::CreateProducer { request: Box::new(writer(topic, &outbox)), reply };
@@ -76,19 +76,20 @@ impl RecordLog {
         Ok(Found { log, needed, last: last.map(|entry| entry.payload()) })
     }
 
-    /// [`Self::next`] answers, in the order of the writes.
+    /// Appends a record. [`Self::next`] reports the completions in the order of the writes.
     pub(super) fn write(&mut self, record: Vec<u8>) {
         self.flush();
         self.send(record);
     }
 
-    /// The same with the next [`Self::write`] or [`Self::flush`], which is due at that Unix time.
+    /// Holds a record back until the next [`Self::write`] or [`Self::flush`]. The flush is due at the Unix time
+    /// `due_ms`.
     pub(super) fn write_later(&mut self, record: Vec<u8>, due_ms: u64) {
         self.held_back.push(record);
         self.flush_ms.get_or_insert(due_ms);
     }
 
-    /// When a flush is due.
+    /// Returns the Unix time at which a flush is due.
     pub(super) fn flush_ms(&self) -> Option<u64> {
         self.flush_ms
     }
@@ -114,10 +115,10 @@ impl RecordLog {
         });
     }
 
-    /// Where the next record lies that has become durable. Nothing is lost when this is dropped.
+    /// Waits until the next record is durable and returns its position. Cancel-safe.
     ///
     /// # Errors
-    /// The log takes no more, or nobody knows what it took.
+    /// The log accepts no more writes, or the outcome of a write is unknown.
     pub(super) async fn next(&mut self) -> Result<Position, BrokerError> {
         loop {
             match self.arrived.pop_front() {
@@ -140,7 +141,7 @@ impl RecordLog {
         }
     }
 
-    /// These records are not needed any more.
+    /// Acknowledges records that are no longer needed, so that they can be deleted.
     pub(super) fn forget(&self, records: impl IntoIterator<Item = Position>) {
         let ids = records.into_iter().map(|position| AckId { position, ack_set: None }).collect();
         self.consumer.ack(AckRequest { ack: Ack::Individual(AckIds::Many(ids)), request_id: None });

@@ -1,4 +1,4 @@
-//! How a coordinator comes to know what its log says.
+//! Recovers a transaction coordinator from its log.
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::Chain;
@@ -12,7 +12,8 @@ use super::log_of;
 use super::record_log::{Found, RecordLog};
 use crate::serving::{Broker, Creation};
 
-/// With the entries that it does not need. Each record that it needs has one of its own by then: entries are forgotten whole.
+/// Returns the log, the recovered coordinator, and the entries that are no longer needed. On return each needed record
+/// has an entry of its own, because entries can only be acknowledged whole.
 pub(super) async fn recover(
     broker: &Broker,
     id: u64,
@@ -22,7 +23,7 @@ pub(super) async fn recover(
     let Found { mut log, needed, last } = RecordLog::open(broker, &topic, transaction_log::CURSOR).await?;
     let read = |entry: &[u8], at: &dyn std::fmt::Display| {
         transaction_log::read(entry).map_err(|error| {
-            let message = format!("cannot understand record {at} of {topic}: {}", Chain(&error));
+            let message = format!("cannot decode record {at} of {topic}: {}", Chain(&error));
             BrokerError::new(BrokerErrorKind::Metadata, message)
         })
     };
@@ -45,7 +46,7 @@ pub(super) async fn recover(
     let (mut core, mut forgotten) = replayed(Coordinator::new(id, max_active, newest), &records);
     if is_batched {
         let restated = core.restate();
-        tracing::info!(coordinator = id, records = restated.len(), "writing batched records again, one by one");
+        tracing::info!(coordinator = id, records = restated.len(), "rewriting batched transaction log records as one entry each");
         restated.iter().for_each(|record| log.write(transaction_log::write(record)));
         let mut records = Vec::new();
         for record in restated {
@@ -57,7 +58,7 @@ pub(super) async fn recover(
     Ok((log, core, forgotten))
 }
 
-/// With the records that it does not need.
+/// Replays records into a coordinator. Returns it with the positions of the records that it does not need.
 fn replayed(mut core: Coordinator, records: &[(Position, Record)]) -> (Coordinator, Vec<Position>) {
     let forgotten = records.iter().flat_map(|(position, record)| core.replay(record.clone(), place(*position)));
     let forgotten = forgotten.map(position_of).collect();

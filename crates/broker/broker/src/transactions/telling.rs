@@ -1,4 +1,4 @@
-//! How the end of a transaction comes to its participants, here and at other brokers.
+//! Delivers the outcome of a transaction to its participants, on this broker and on others.
 
 use std::collections::hash_map::Entry;
 
@@ -13,11 +13,11 @@ use transactions::{Outcome, TxnId};
 use crate::serving::{Broker, Creation};
 
 impl Broker {
-    /// Ends a transaction in a topic: on return that is durable, and readers see its messages, or never will. `oldest`: the oldest
-    /// transaction that its coordinator still has.
+    /// Ends a transaction in a topic. On return the outcome is durable, and readers either see its messages or never
+    /// will. `oldest` is the oldest transaction that its coordinator still has.
     ///
     /// # Errors
-    /// `NotAllowed`: it has ended the other way. Anything else: try again.
+    /// `NotAllowed` if the transaction has ended with the opposite outcome. Any other error may be retried.
     pub async fn end_transaction_in_topic(
         &self,
         topic: &TopicName,
@@ -28,16 +28,17 @@ impl Broker {
         self.announce_once(topic).await?;
         let ask = |reply| TopicRequest::EndTransaction { id, outcome, oldest, reply };
         match self.ask_topic(topic, Creation::Never, ask).await {
-            // With the topic its messages are gone.
+            // If the topic is gone, so are the transaction's messages.
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(()),
             result => result,
         }
     }
 
-    /// The same on a subscription: what the transaction acknowledged there is acknowledged, or is sent again.
+    /// Ends a transaction on a subscription. The messages that it acknowledged are acknowledged on commit, and
+    /// redelivered on abort.
     ///
     /// # Errors
-    /// As [`Self::end_transaction_in_topic`].
+    /// Like [`Self::end_transaction_in_topic`].
     pub async fn end_transaction_on_subscription(
         &self,
         topic: &TopicName,
@@ -57,7 +58,7 @@ impl Broker {
         }
     }
 
-    /// Whether that is done for good.
+    /// Sends the outcome to one participant. Returns true if no retry is needed.
     pub(super) async fn tell_participant(
         &self,
         participant: &Participant,
@@ -74,7 +75,8 @@ impl Broker {
             match (self.owner(&topic).await, subscription) {
                 (Ok((_, Owner::Other(other))), _) => {
                     let client = self.participants_at(&other)?;
-                    // No refusal is final: it may be of this broker's rights, or of that one's settings.
+                    // No refusal is final: it may be caused by this broker's permissions or the other broker's
+                    // settings.
                     let told = client.end_transaction_at(topic.as_str(), subscription, id, outcome, oldest).await;
                     told.map_err(|error| BrokerError::new(BrokerErrorKind::Unknown, Chain(&error).to_string()))
                 }
@@ -85,11 +87,11 @@ impl Broker {
         let Err(error) = told.await else { return true };
         match error.kind {
             BrokerErrorKind::NotAllowed => {
-                tracing::error!(%topic, subscription, %id, %error, "a transaction did not end everywhere as its coordinator decided");
-                // It will not get better.
+                tracing::error!(%topic, subscription, %id, %error, "a participant ended a transaction differently than its coordinator decided");
+                // A retry cannot succeed.
                 return true;
             }
-            // The topic moves, or the broker stops.
+            // The topic is moving, or the broker is stopping.
             BrokerErrorKind::ServiceNotReady => {}
             _ => tracing::warn!(%topic, subscription, %id, %error, "cannot end a transaction in a topic, trying again"),
         }

@@ -1,5 +1,5 @@
-//! Producers that want a topic for themselves.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Producer access modes: exclusive producers, waiting and fencing.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use broker::door::{
     AccessMode, Broker, NewProducer, Outgoing, ProducerCreated, ProducerHandle, SHADOW_SOURCE, SubscriptionType,
@@ -55,7 +55,7 @@ async fn an_exclusive_producer_is_alone_and_has_a_durable_epoch() {
     assert_eq!(kind(create(&mut client, AccessMode::Exclusive, None).await), BrokerErrorKind::ProducerFenced);
     assert_eq!(stats(&broker).await, (Some(0), 0, vec!["Exclusive".to_owned()]));
 
-    // The same producer comes back with its epoch, another one takes the next.
+    // The same producer reconnects with its epoch; a different one gets the next epoch.
     broker.unload_topic(&topic(TOPIC)).await.unwrap();
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     let again = create(&mut client, AccessMode::Exclusive, Some(0)).await;
@@ -79,7 +79,7 @@ async fn an_exclusive_producer_is_alone_and_has_a_durable_epoch() {
     broker.shutdown().await;
 }
 
-/// Begins to wait; answers when the broker has said so.
+/// Starts a producer that waits for exclusive access, and returns once the broker has queued it.
 async fn wait_in_line(client: &mut Client) -> tokio::task::JoinHandle<Created> {
     let (queued, told) = oneshot::channel();
     let mut request = request(client, TOPIC, AccessMode::WaitForExclusive, None);
@@ -112,7 +112,7 @@ async fn those_who_wait_have_their_turn_in_order() {
     let third = third.await.unwrap();
     assert_eq!(epoch(&third), Some(2));
 
-    // Whoever waits when the topic is closed comes back.
+    // A producer that is waiting when the topic closes is told to retry.
     let fourth = wait_in_line(&mut client).await;
     broker.unload_topic(&topic(TOPIC)).await.unwrap();
     assert_eq!(kind(fourth.await.unwrap()), BrokerErrorKind::ServiceNotReady);
@@ -146,7 +146,7 @@ async fn fencing_sends_everybody_away() {
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     let fenced = waiting.await.unwrap().err().unwrap();
     assert_eq!((fenced.kind, fenced.message.as_str()), (BrokerErrorKind::ProducerFenced, "Fenced out"));
-    // The first one comes back, and sends nobody away.
+    // The first producer reconnects with its stale epoch, and fences no other producer.
     let stale = create(&mut client, AccessMode::ExclusiveWithFencing, Some(0)).await;
     assert_eq!(kind(stale), BrokerErrorKind::ProducerFenced);
     let (handle, _) = second.unwrap();

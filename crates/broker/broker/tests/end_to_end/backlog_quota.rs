@@ -1,5 +1,5 @@
-//! Backlogs that are over their quotas.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Backlog quotas by size and by age.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use broker::{BrokerConfig, BrokerErrorKind};
 use crate::TOPIC;
 use crate::world::{Client, World, ack, publish, publish_at, send, topic};
 
-/// Checks come when the test asks for them, and messages are looked at where their age matters.
+/// Starts a broker that checks quotas only on request, and reads messages for their precise age if there is a time
+/// limit.
 async fn start(world: &World, limit_bytes: i64, limit_seconds: i64, policy: BacklogPolicy) -> Broker {
     let config = BrokerConfig {
         shards: Some(1),
@@ -35,7 +36,7 @@ async fn producers_hear_of_what_is_stored_before_they_go_and_come_back_when_ther
     producer.send(publish(1, b"b", None));
     broker.check_backlog_quotas().await;
     producer.send(publish(2, b"too late", None));
-    // Asked behind it, so it has come to the topic.
+    // This request is queued behind the message, so the message has reached the topic when it returns.
     broker.topic_stats(&topic(TOPIC)).await.unwrap();
     world.bookie.answer();
     let (sequence_id, second) = sender.receipt().await;
@@ -56,7 +57,7 @@ async fn producers_hear_of_what_is_stored_before_they_go_and_come_back_when_ther
     broker.shutdown().await;
 }
 
-/// Two messages from long ago, and one that the clock of its producer puts far ahead.
+/// Publishes two very old messages and one whose publish time is far in the future.
 async fn send_old(client: &mut Client) -> Vec<broker::door::Position> {
     let producer = client.produce_to(TOPIC).await.unwrap();
     let mut positions = Vec::new();

@@ -1,5 +1,5 @@
-//! A bookie in memory that fails when it is told to.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! An in-memory bookie with fault injection.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -16,20 +16,20 @@ type Asked = (AddOp, Arc<dyn AddSink>);
 #[derive(Default)]
 pub(crate) struct MemoryBookie {
     state: Mutex<Stored>,
-    /// So many adds from now on fail.
+    /// Number of upcoming adds that fail.
     pub(crate) failing: AtomicU32,
-    /// Adds without an answer yet; `None`: all are answered at once.
+    /// Adds that are held without an answer. With `None`, adds are answered immediately.
     pub(crate) unanswered: Mutex<Option<Vec<Asked>>>,
-    /// Reads that met a damaged entry.
+    /// Number of reads that hit a corrupt entry.
     pub(crate) damage_met: AtomicU32,
-    /// Reads of this ledger wait.
+    /// Reads of this ledger block until the value changes.
     pub(crate) slow: tokio::sync::watch::Sender<Option<LedgerId>>,
-    /// All that were answered.
+    /// Number of reads that were answered.
     pub(crate) reads: AtomicU32,
 }
 
 impl MemoryBookie {
-    /// Answers again, and to everything that was asked meanwhile.
+    /// Resumes answering, starting with the adds that were held.
     pub(crate) fn answer(&self) {
         let unanswered = self.unanswered.lock().take();
         unanswered.into_iter().flatten().for_each(|(op, sink)| self.add(op, &sink));

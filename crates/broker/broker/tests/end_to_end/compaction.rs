@@ -1,5 +1,5 @@
-//! Of every key only the newest message, for consumers that want no more.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Topic compaction: consumers that read compacted get only the newest message of each key.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use rand::rngs::StdRng;
 use crate::TOPIC;
 use crate::world::{Client, World, ack, eventually, publish_with, text, topic};
 
-/// Ledgers are full after three entries and go as soon as nobody needs them.
+/// Returns an environment whose ledgers roll over after three entries and are deleted as soon as they are not needed.
 fn small_ledgers() -> World {
     let mut world = World::new();
     world.ledger_config =
@@ -40,7 +40,7 @@ fn config() -> BrokerConfig {
     BrokerConfig { shards: Some(1), connection_liveness_check_timeout: Duration::ZERO, ..BrokerConfig::default() }
 }
 
-/// `a=1 b=` are messages of the keys `a` and `b`; the latter removes its key.
+/// Publishes messages written as `key=value`, such as `a=1 b=`. An empty value removes its key.
 async fn send(client: &mut Client, producer: &ProducerHandle, messages: &str) -> Vec<Position> {
     let mut sent = Vec::new();
     for message in messages.split_whitespace() {
@@ -63,7 +63,7 @@ fn shown(message: &OutgoingMessage) -> String {
     format!("{}={}", metadata.partition_key(), text(message))
 }
 
-/// Messages up to one that is known to come.
+/// Receives messages up to and including `last`.
 async fn until(client: &mut Client, last: &str) -> String {
     let mut seen = Vec::new();
     while seen.last().is_none_or(|message| message != last) {
@@ -92,7 +92,7 @@ async fn subscribe(client: &mut Client, name: &str) -> ConsumerHandle {
     consumer
 }
 
-/// A reader that begins with a message, or with the first one.
+/// Creates a compacted reader that starts at `start`, which may be the earliest position.
 async fn read(client: &mut Client, start: Position) -> ConsumerHandle {
     let mut request = client.consumer(TOPIC, "reader", SubscriptionType::Exclusive);
     (request.read_compacted, request.durable, request.start_at) = (true, false, Some(start));
@@ -111,7 +111,7 @@ async fn consumers_get_the_newest_of_each_key_and_then_all_that_comes() {
         BrokerErrorKind::TopicNotFound,
         "nobody creates a topic by asking"
     );
-    // Before anything is sent, so that it may have everything.
+    // Subscribe before anything is sent, so that the subscription retains all messages.
     subscribe(&mut client, "s").await.close().await;
     let producer = client.produce_to(TOPIC).await.unwrap();
     assert_eq!(broker.compaction_status(&topic(TOPIC)).await.unwrap(), CompactionStatus::NotRun);
@@ -147,7 +147,7 @@ async fn what_is_trimmed_is_still_there_compacted() {
     let world = small_ledgers();
     let broker = world.start().await;
     broker.create_topic(&topic(TOPIC)).await.unwrap();
-    // From now on nothing goes that is not compacted; there is nothing yet.
+    // From now on nothing is trimmed before it is compacted. The topic is still empty.
     compact(&broker).await;
     assert_eq!(broker.topic_internal_stats(&topic(TOPIC)).await.unwrap().compacted_ledger.ledger_id, -1);
     let mut model = BTreeMap::new();
@@ -166,7 +166,7 @@ async fn what_is_trimmed_is_still_there_compacted() {
             }
         }
         compact(&broker).await;
-        // Everything but the open ledger goes.
+        // All ledgers except the open one are deleted.
         eventually("trimmed", async || {
             let stats = broker.topic_internal_stats(&topic(TOPIC)).await.unwrap();
             (stats.ledgers[0].ledger_id >= sent[5].ledger.0).then_some(())
@@ -190,7 +190,7 @@ async fn what_is_trimmed_is_still_there_compacted() {
         }
         assert_eq!(view, model, "round {round}");
     }
-    // Whoever subscribes now gets it, too.
+    // A subscription that is created now gets the compacted messages too.
     let (mut other, mut expected) = (Client::new(&broker), model.len());
     let _consumer = subscribe(&mut other, "late").await;
     while expected > 0 {
@@ -208,7 +208,7 @@ async fn a_reader_hears_of_removed_keys_whatever_is_compacted_meanwhile() {
     let producer = client.produce_to(TOPIC).await.unwrap();
     send(&mut client, &producer, "a=1 b=1 c=1").await;
     compact(&broker).await;
-    // It has one message of three when the others are compacted away.
+    // The reader has received one of three messages when the next compaction runs.
     let mut reading = Client::new(&broker);
     let mut request = reading.consumer(TOPIC, "reader", SubscriptionType::Exclusive);
     (request.read_compacted, request.durable, request.start_at) = (true, false, Some(Position::EARLIEST));
@@ -222,7 +222,7 @@ async fn a_reader_hears_of_removed_keys_whatever_is_compacted_meanwhile() {
     let last = send(&mut client, &producer, "b= e=1").await[1];
     compact(&broker).await;
     assert_eq!(until(&mut reading, "e=1").await, "b= e=1");
-    // It comes back where it was.
+    // The reader reconnects at its previous position.
     reader.close().await;
     send(&mut client, &producer, "e= f=1").await;
     compact(&broker).await;
@@ -249,7 +249,7 @@ async fn acknowledgements_and_seeks_work_in_a_compacted_topic() {
         positions.push(message.position);
     }
     assert_eq!(positions, [2, 3, 4, 5, 6].map(|index| sent[index]), "where they were sent");
-    // One by one, and not the last but one: what was compacted away is nobody's backlog.
+    // Acknowledge individually, except the second to last: messages removed by compaction do not count as backlog.
     for (request, position) in [(1, positions[0]), (2, positions[1]), (3, positions[2]), (4, positions[4])] {
         consumer.ack(ack(position, None, Some(request)));
         assert_eq!(client.ack_response().await, request);
@@ -315,7 +315,7 @@ async fn a_threshold_compacts_by_itself() {
     broker.update_namespace(&topic(TOPIC).namespace(), threshold).await.unwrap();
     let ledger = async || {
         let stats = broker.topic_internal_stats(&topic(TOPIC)).await.unwrap();
-        // The cursor is there before there is enough to compact, and keeps everything for it.
+        // The cursor exists before there is enough to compact, and retains all entries for the compaction.
         stats.cursors.contains_key("__compaction").then_some(stats.compacted_ledger.ledger_id)
     };
     assert_eq!(eventually("a cursor", ledger).await, -1);
@@ -343,21 +343,21 @@ async fn too_many_keys_are_an_error_and_no_loss() {
     broker.shutdown().await;
 }
 
-/// All compacted ledgers there are.
+/// Returns the ids of all compacted ledgers.
 async fn compacted_ledgers(world: &World) -> Vec<i64> {
     let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("b:1".into(), world.bookie.clone())];
     let store = Arc::new(world.store.connect());
     let ledgers = Ledgers::new(store, bookies, LedgersConfig::default(), StdRng::seed_from_u64(2));
     let mut found = Vec::new();
     for ledger in ledgers.list().await.unwrap() {
-        // It may have gone meanwhile.
+        // The ledger may have been deleted in the meantime.
         let custom = ledgers.metadata(ledger).await.unwrap().map(|metadata| metadata.custom).unwrap_or_default();
         found.extend(custom.contains(&("component".to_owned(), "compacted-ledger".into())).then_some(ledger.0));
     }
     found
 }
 
-/// A store whose answers end after so many changes, as for a process that is killed.
+/// A metadata store that fails all requests after a number of changes, which simulates a killed process.
 struct Mortal {
     inner: MemoryStore,
     changes_left: AtomicI64,
@@ -419,7 +419,8 @@ impl MetadataStore for Mortal {
     }
 }
 
-/// The broker dies after every change that a second compaction makes to the metadata: nothing is lost, and no ledger is left.
+/// Kills the broker after each metadata change of a second compaction in turn: no message is lost and no ledger is
+/// leaked.
 #[tokio::test]
 async fn killed_at_every_step() {
     let mut whole = false;

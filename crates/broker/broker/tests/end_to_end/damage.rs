@@ -1,6 +1,6 @@
-//! Entries that cannot be read any more, as consumers and operators meet them.
+//! Corrupt entries, as consumers and operators encounter them.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::time::Duration;
 
@@ -9,14 +9,15 @@ use broker::door::{Broker, Position, SubscriptionType};
 use crate::TOPIC;
 use crate::world::{Client, World, send, topic};
 
-/// A topic with the messages `a b c d`, of which `c` is damaged; a subscription `s` has them before it. Where they are.
+/// Creates a topic with the messages `a b c d`, of which `c` is corrupt, and a subscription `s` that has not consumed
+/// them. Returns their positions.
 pub(crate) async fn damaged(world: &World) -> Vec<Position> {
     let broker = world.start().await;
     let mut client = Client::new(&broker);
     client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = client.produce_to(TOPIC).await.unwrap();
     let sent = send(&mut client, &producer, "a b c d").await;
-    // Without what is cached.
+    // Stop the broker to drop its entry cache.
     broker.shutdown().await;
     world.bookie.damage(sent[2].ledger, sent[2].entry);
     sent
@@ -45,7 +46,7 @@ async fn statistics_name_a_damaged_entry_and_an_operator_steps_over_it() {
     let internal = broker.topic_internal_stats(&topic(TOPIC)).await.unwrap();
     assert!(internal.cursors["s"].state.ends_with(&format!("cannot read {at}")), "{}", internal.cursors["s"].state);
 
-    // `a`, `b` and the damaged one.
+    // Skip `a`, `b` and the corrupt entry.
     broker.skip(&topic(TOPIC), "s", 3).await.unwrap();
     assert_eq!(client.messages(1).await, "d");
     assert_eq!(unreadable(&broker).await, None);
@@ -63,6 +64,6 @@ async fn damaged_entries_are_skipped_where_that_is_configured() {
     consumer.flow(100);
     assert_eq!(client.messages(3).await, "a b d");
     let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap();
-    assert_eq!(stats.subscriptions["s"].msg_backlog, 3, "the damaged one counts as acknowledged");
+    assert_eq!(stats.subscriptions["s"].msg_backlog, 3, "the corrupt entry counts as acknowledged");
     broker.shutdown().await;
 }

@@ -1,5 +1,5 @@
-//! What is stored already is not stored again.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Message deduplication: a message that is already stored is not stored again.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::world::{Client, World, publish, topic};
 
 const CURSOR: &str = "/managed-ledgers/public/default/persistent/t/pulsar.dedup";
 
-/// With a snapshot after every third entry.
+/// Enables deduplication with a snapshot after every third entry.
 fn config() -> BrokerConfig {
     BrokerConfig {
         shards: Some(1),
@@ -23,7 +23,7 @@ fn config() -> BrokerConfig {
     }
 }
 
-/// The producer `p`, and the last sequence id that the topic knows of it.
+/// Connects the producer `p`, and returns it with the last sequence id that the topic knows for it.
 async fn connect(client: &mut Client) -> Result<(ProducerHandle, i64), BrokerError> {
     let request = client.producer(TOPIC, Some("p"));
     let (producer, created) = client.broker.create_producer(request).await?;
@@ -34,7 +34,7 @@ fn give(producer: &ProducerHandle, ids: impl IntoIterator<Item = u64>) {
     ids.into_iter().for_each(|id| producer.send(publish(id, id.to_string().as_bytes(), None)));
 }
 
-/// The next receipts: `5` was stored, `5=` was a duplicate.
+/// Returns the next receipts: `5` means that it was stored, `5=` that it was a duplicate.
 async fn receipts(client: &mut Client, count: usize) -> String {
     let mut seen = Vec::new();
     for _ in 0..count {
@@ -44,7 +44,7 @@ async fn receipts(client: &mut Client, count: usize) -> String {
     seen.join(" ")
 }
 
-/// A producer that has stored its first message; what it sends next has no outcome until the bookie answers again.
+/// Returns a producer that has stored its first message. Its next messages stay pending until the bookie answers again.
 async fn with_silent_bookie(world: &World) -> (Broker, Client, ProducerHandle) {
     let broker = world.start_with(config()).await;
     let mut client = Client::new(&broker);
@@ -55,7 +55,7 @@ async fn with_silent_bookie(world: &World) -> (Broker, Client, ProducerHandle) {
     (broker, client, producer)
 }
 
-/// Everything in the topic, as a new subscription gets it.
+/// Returns all messages of the topic, as a new subscription receives them.
 async fn consume(broker: &Broker, count: usize) -> String {
     let mut client = Client::new(broker);
     let consumer = client.subscribe(TOPIC, "audit", SubscriptionType::Exclusive).await.unwrap();
@@ -114,7 +114,7 @@ async fn nobody_speaks_for_another_producer() {
     let (producer, _) = connect(&mut client).await.unwrap();
     let mut other = Client::new(&broker);
     let (stranger, _) = broker.create_producer(other.producer(TOPIC, Some("stranger"))).await.unwrap();
-    // Its messages say that they are `p`'s, as all of these do.
+    // Its messages carry the producer name `p` in their metadata, like all messages in these tests.
     give(&stranger, [1 << 40]);
     assert_eq!(receipts(&mut other, 1).await, (1u64 << 40).to_string());
     give(&producer, [0, 1]);
@@ -126,7 +126,7 @@ async fn nobody_speaks_for_another_producer() {
     broker.shutdown().await;
 }
 
-/// Stores these, and stops as if the broker had been killed before it took a snapshot.
+/// Stores these sequence ids, and stops as if the broker had been killed before it took a snapshot.
 async fn store_and_crash(world: &World, ids: std::ops::Range<u64>) -> Vec<Position> {
     let never = DeduplicationConfig { snapshot_entries: u64::MAX, ..config().deduplication };
     let broker = world.start_with(BrokerConfig { deduplication: never, ..config() }).await;
@@ -196,13 +196,13 @@ async fn what_failed_is_taken_when_it_comes_again() {
 async fn a_producer_that_comes_back_hears_what_became_of_its_messages() {
     let world = World::new();
     let (broker, _client, producer) = with_silent_bookie(&world).await;
-    // The second 1 and the 0 are answered after what was sent before them.
+    // The second 1 and the 0 are answered after the messages that were sent before them.
     give(&producer, [1, 2, 0, 1]);
     // The connection breaks.
     drop(producer);
     let mut other = Client::new(&broker);
     let (connected, ()) = tokio::join!(connect(&mut other), async {
-        // Asked behind it, so it has come to the topic.
+        // This request is queued behind the producer's, so that one has reached the topic when it returns.
         broker.topic_stats(&topic(TOPIC)).await.unwrap();
         world.bookie.answer();
     });
@@ -227,7 +227,7 @@ async fn duplicates_are_answered_in_their_turn() {
         receipts(&mut client, 3)
     );
     assert_eq!(seen, "1 0= 2");
-    // It was sent before, and at that time nobody could say whether it was stored.
+    // The second 2 arrived while the outcome of the first was still unknown.
     match client.next().await {
         Outgoing::SendError { sequence_id: 2, kind: BrokerErrorKind::Persistence, .. } => {}
         other => panic!("expected an error, got {other:?}"),
@@ -254,14 +254,14 @@ async fn it_is_switched_while_the_topic_is_open() {
     let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap();
     assert!(stats.subscriptions.is_empty() && broker.subscriptions(&topic(TOPIC)).await.unwrap().is_empty());
     let cursors = broker.topic_internal_stats(&topic(TOPIC)).await.unwrap().cursors;
-    assert_eq!(cursors.keys().collect::<Vec<_>>(), ["pulsar.dedup"], "the original shows it there");
+    assert_eq!(cursors.keys().collect::<Vec<_>>(), ["pulsar.dedup"], "Pulsar shows the cursor there");
 
     switch(&broker, None, "Disabled").await;
     give(&producer, [2]);
     assert_eq!(receipts(&mut client, 1).await, "2");
     assert!(broker.topic_internal_stats(&topic(TOPIC)).await.unwrap().cursors.is_empty());
 
-    // Nothing of the time before is known.
+    // The sequence ids from before deduplication was disabled are forgotten.
     switch(&broker, Some(true), "Enabled").await;
     producer.close().await;
     let (producer, last) = connect(&mut client).await.unwrap();
@@ -284,7 +284,7 @@ async fn without_knowing_what_is_stored_no_producer_is_let_in() {
     assert_eq!(refused.kind, BrokerErrorKind::ServiceNotReady);
     assert!(refused.message.contains("cannot find out which messages"), "{}", refused.message);
     until_status(&broker, "Failed").await;
-    // An operator may give up what is known.
+    // An operator can discard the deduplication state.
     switch(&broker, Some(false), "Disabled").await;
     connect(&mut client).await.unwrap();
     broker.shutdown().await;
@@ -296,7 +296,7 @@ async fn what_is_known_is_written_down_with_time_and_forgotten_with_more_time() 
     let second = Duration::from_secs(1);
     let by_time = DeduplicationConfig {
         snapshot_entries: u64::MAX,
-        // The namespace says otherwise.
+        // The namespace policy overrides this.
         snapshot_interval: None,
         snapshot_check_interval: Some(second),
         forget_producers_after: 2 * second,

@@ -1,7 +1,8 @@
-//! Delayed messages whose times lie in ledgers.
+//! The index of delayed messages, whose buckets are stored in ledgers.
 //!
-//! No test waits for a time. Messages are due in centuries, or long overdue: then their bucket is written here, as a broker would have.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! No test waits for a delivery time. Messages are either due in centuries or long overdue; in the latter case the test
+//! writes their bucket, as a broker would have.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ impl Scene {
         scene
     }
 
-    /// Messages 0 to 7 wait in two buckets, and nobody consumes.
+    /// Returns a fixture in which messages 0 to 7 wait in two buckets and no consumer is connected.
     async fn with_buckets() -> Self {
         let mut scene = Self::new().await;
         let consumer = scene.consume(SubscriptionType::Shared).await;
@@ -63,7 +64,7 @@ impl Scene {
         scene
     }
 
-    /// Each says its number; 0 is no time.
+    /// Publishes one message per delivery time, with its number as the payload. A time of 0 means no delay.
     async fn publish(&mut self, times: impl IntoIterator<Item = u64>) {
         let producer = self.client.produce_to(TOPIC).await.unwrap();
         for at_ms in times {
@@ -89,7 +90,7 @@ impl Scene {
         self.client = Client::new(&self.broker);
     }
 
-    /// Those that are written to their end.
+    /// Counts the buckets that are completely written.
     async fn buckets(&self) -> usize {
         let mut count = 0;
         for ledger in self.ledgers.list().await.unwrap() {
@@ -131,7 +132,7 @@ impl Scene {
         self.start_again().await;
     }
 
-    /// All that were sent come, and then a new one: so none has come twice.
+    /// Checks that all sent messages arrive and are followed by a new one, which shows that none arrives twice.
     async fn each_comes_once(&mut self) {
         let mut numbers: Vec<usize> = Vec::new();
         for _ in 0..self.sent.len() {
@@ -172,7 +173,7 @@ async fn what_is_overdue_comes_in_order_until_it_is_acknowledged() {
     for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
         let mut scene = Scene::new().await;
         scene.publish(1..=12).await;
-        // The first and the last two are in the log only.
+        // The first message and the last two are only in the log, not in a bucket.
         let buckets = [scene.write_bucket(1..6).await, scene.write_bucket(6..10).await];
         scene.restart_with(&buckets).await;
         let consumer = scene.consume(sub_type).await;
@@ -188,7 +189,7 @@ async fn what_is_overdue_comes_in_order_until_it_is_acknowledged() {
 
 #[tokio::test]
 async fn buckets_that_overlap_or_are_damaged_neither_hide_nor_repeat() {
-    // Nothing, the first segment, a later one, the summary.
+    // The corrupt entry is: none, the first segment, a later segment, the summary.
     for damaged in [99, 0, 2, 4] {
         for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
             let mut scene = Scene::new().await;

@@ -1,5 +1,5 @@
-//! Messages with a time of delivery.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may, and this one is about real time")]
+//! Delayed delivery: messages with a delivery time.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests may unwrap, and these tests depend on real time")]
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -21,7 +21,7 @@ fn config(delays: Option<DelayLimits>) -> BrokerConfig {
 
 const STRICT: Option<DelayLimits> = Some(DelayLimits { early_ms: 0, tick_ms: 20 });
 
-/// Publishes `name` due at that time for each pair, on a new topic of that name; the last has no time.
+/// Publishes one message for each pair of name and delivery time. A time of 0 means no delay.
 async fn publish(client: &mut Client, at: &[(&str, i64)]) {
     let producer = client.produce_to(TOPIC).await.unwrap();
     for (sequence_id, (name, at_ms)) in at.iter().enumerate() {
@@ -79,7 +79,7 @@ async fn others_do_not_wait() {
     assert_eq!(in_an_hour(STRICT, SubscriptionType::Exclusive).await, "first second");
     assert_eq!(in_an_hour(STRICT, SubscriptionType::Failover).await, "first second");
     assert_eq!(in_an_hour(None, SubscriptionType::Shared).await, "first second");
-    // What is due almost now is not worth waiting for.
+    // A message that is due within `early_ms` is delivered immediately.
     let early = Some(DelayLimits { early_ms: 7_200_000, tick_ms: 20 });
     assert_eq!(in_an_hour(early, SubscriptionType::Shared).await, "first second");
 }
@@ -97,7 +97,7 @@ async fn who_comes_later_waits_for_the_same_messages() {
     first.close().await;
     let second = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
     second.flow(100);
-    // Nobody acknowledged it.
+    // The first consumer did not acknowledge this message.
     assert_eq!(client.messages(1).await, "now");
     assert_eq!(client.messages(1).await, "later");
     assert!(now_ms() >= due_ms);

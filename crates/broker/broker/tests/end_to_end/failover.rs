@@ -1,4 +1,4 @@
-//! Failover subscriptions through the door.
+//! Failover subscriptions, through the broker's API.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use broker::door::{Ack, AckId, AckRequest, Outgoing, Redeliver, SubscriptionType
 
 use crate::world::{Client, World, ack, send, topic};
 
-/// The consumer named "b" is active on this topic, when there is one.
+/// On this topic the consumer named "b" is active whenever it is connected.
 const TOPIC: &str = "persistent://public/default/t";
 
 fn config(delay: Duration) -> BrokerConfig {
@@ -17,7 +17,7 @@ fn config(delay: Duration) -> BrokerConfig {
 async fn told_active(client: &mut Client) -> bool {
     match client.next().await {
         Outgoing::ActiveConsumerChange { is_active, .. } => is_active,
-        other => panic!("expected to hear who is active, got {other:?}"),
+        other => panic!("expected an active consumer change, got {other:?}"),
     }
 }
 
@@ -50,9 +50,9 @@ async fn another_consumer_takes_over_in_order_and_without_loss() {
     assert_eq!((stats.sub_type.as_str(), stats.active_consumer_name.as_deref()), ("Failover", Some("b")));
     let names: Vec<&str> = stats.consumers.iter().map(|consumer| consumer.consumer_name.as_str()).collect();
     assert_eq!(names, ["a", "b"]);
-    assert_eq!(stats.unacked_messages, 0, "as in the original, which counts them on shared subscriptions only");
+    assert_eq!(stats.unacked_messages, 0, "like Pulsar, which counts them on shared subscriptions only");
 
-    // It goes without a word, but what it acknowledges until the next one begins counts.
+    // The active consumer disconnects abruptly. Acknowledgements made before the next one starts still count.
     a.ack(ack(sent[2], None, Some(3)));
     drop(b);
     assert_eq!(one.ack_response().await, 3);
@@ -74,7 +74,7 @@ async fn partitions_are_spread_over_the_consumers() {
     let mut open = Vec::new();
     for partition in 0..4 {
         let name = parted.partition(partition);
-        // They join in another order than that of their names, and one of them only stands by.
+        // The consumers join in a different order than that of their names, and one of them is only a standby.
         for (client, consumer, priority) in [(2, "standby", 1), (1, "b", 0), (0, "a", 0)] {
             let client: &mut Client = &mut clients[client];
             let mut request = client.consumer(name.as_str(), "s", SubscriptionType::Failover);

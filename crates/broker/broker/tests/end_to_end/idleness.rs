@@ -1,5 +1,5 @@
-//! Topics that nobody uses.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Deletion and closing of inactive topics, and expiry of unused subscriptions.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn config(mode: InactiveMode) -> BrokerConfig {
     BrokerConfig { shards: Some(1), inactive_topics: Some(inactive_topics), ..BrokerConfig::default() }
 }
 
-/// Waits until these topics are left; then they must stay.
+/// Waits until exactly these topics remain, and checks that they then stay.
 async fn left(broker: &Broker, expected: &[&str]) {
     let namespace = topic(expected[0]).namespace();
     let list = async || broker.topics(&namespace, TopicsMode::All, true).await.unwrap();
@@ -26,7 +26,7 @@ async fn left(broker: &Broker, expected: &[&str]) {
     if tokio::time::timeout(Duration::from_secs(20), gone).await.is_err() {
         panic!("expected {expected:?}, got {:?}", list().await);
     }
-    // Two more looks.
+    // Wait for two more checks.
     tokio::time::sleep(Duration::from_millis(2200)).await;
     assert_eq!(list().await, expected);
 }
@@ -140,7 +140,7 @@ async fn of_many_unused_topics_only_some_stay_open() {
     broker.shutdown().await;
 }
 
-/// Waits until it is so.
+/// Waits until the condition holds.
 async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
     let waiting = async {
         while !is_so().await {
@@ -181,7 +181,7 @@ async fn subscriptions_that_nobody_uses_are_deleted_if_that_is_set() {
     let is_longer = async |subscription: &str| unused_ms(&broker, subscription).await > Some(1500);
     until("they have been for a while", async || is_longer("left").await && is_longer("used").await).await;
     client.subscribe(name, "used", SubscriptionType::Shared).await.unwrap().close().await;
-    assert!(!is_longer("used").await, "between two looks somebody was there");
+    assert!(!is_longer("used").await, "a consumer connected between two checks");
     assert!(is_longer("left").await);
     until("it is unused again", async || is_noted(&broker, "used").await).await;
     let closing = Instant::now();
@@ -189,7 +189,7 @@ async fn subscriptions_that_nobody_uses_are_deleted_if_that_is_set() {
     broker.shutdown().await;
     let closing = closing.elapsed();
 
-    // Nobody can use it in that time.
+    // While no broker runs, the subscription cannot be used.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let opened = Instant::now();
     let broker = world.start_with(config(Duration::from_secs(3600))).await;
@@ -198,7 +198,7 @@ async fn subscriptions_that_nobody_uses_are_deleted_if_that_is_set() {
     until("one is used", async || !is_noted(&broker, "used").await).await;
     until("the other is looked at", async || unused_ms(&broker, "left").await > Some(before_ms + 900)).await;
     let counted_ms = unused_ms(&broker, "left").await.unwrap() - before_ms;
-    // The number may have been a second old.
+    // The value may have been a second old.
     let open = closing + opened.elapsed() + Duration::from_secs(2);
     assert!(counted_ms < open.as_millis() as i64, "{counted_ms}: the time without a broker counts");
     drop(consumer);

@@ -1,5 +1,5 @@
-//! Key_shared subscriptions through the door.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Key_Shared subscriptions, through the broker's API.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use broker::BrokerConfig;
 use broker::BrokerErrorKind;
@@ -13,7 +13,7 @@ use crate::world::{Client, World, ack, topic};
 
 const TOPIC: &str = "persistent://public/default/t";
 
-/// A message with this key, whose payload is the key, too.
+/// Returns a message whose key and payload are both `key`.
 fn keyed(sequence_id: u64, key: &str) -> Publish {
     with_metadata(sequence_id, key, |metadata| metadata.partition_key = Some(key.to_owned()))
 }
@@ -116,7 +116,7 @@ async fn a_key_is_handed_over_when_its_messages_are_acknowledged() {
     let (mut one, mut two, mut sender) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
     let first = join(&mut one, "a", KeySharedPolicy::default()).await.unwrap();
     first.flow(100);
-    // By halves: "key" is in the lower one, which the second consumer takes.
+    // The hash range is split in halves. "key" is in the lower half, which the second consumer takes.
     let sent = publish_all(&mut sender, [keyed(0, "key"), keyed(1, "key"), keyed(2, "NONE_KEY")]).await;
     assert_eq!(one.messages(3).await, "key key NONE_KEY");
     let second = join(&mut two, "b", KeySharedPolicy::default()).await.unwrap();
@@ -135,7 +135,7 @@ async fn a_key_is_handed_over_when_its_messages_are_acknowledged() {
     let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap().subscriptions.remove("s").unwrap();
     assert_eq!((stats.draining_hashes_count, stats.draining_hashes_cleared_total, stats.msg_in_replay), (0, 1, 0));
 
-    // What the second one leaves behind goes to the first, in order, before what is new.
+    // The second consumer's unacknowledged messages go to the first, in order and before new ones.
     second.ack(ack(sent[0], None, Some(1)));
     assert_eq!(two.ack_response().await, 1);
     drop(second);
@@ -166,7 +166,7 @@ async fn declared_ranges_must_not_meet() {
     let refused = join(&mut client, "b", KeySharedPolicy::default()).await.err().unwrap();
     assert_eq!(refused.kind, BrokerErrorKind::ConsumerBusy, "{refused}");
     low.flow(100);
-    // "key" is hash 27204, "NONE_KEY" 48803: nobody has that yet.
+    // "key" hashes to 27204, and "NONE_KEY" to 48803, which no consumer covers yet.
     let mut sender = Client::new(&broker);
     publish_all(&mut sender, [keyed(0, "NONE_KEY"), keyed(1, "key")]).await;
     assert_eq!(client.messages(1).await, "key");

@@ -1,4 +1,5 @@
-//! The broker through its typed door: metadata and bookie lie in memory, everything between is the product's.
+//! Tests of the broker through its typed API. The metadata store and the bookie are in memory; everything in between is
+//! production code.
 
 mod access;
 mod backlog_quota;
@@ -53,7 +54,7 @@ async fn what_is_sent_is_received_in_order_and_survives_the_broker() {
     assert_eq!(client.messages(2).await, "a b");
     consumer.flow(10);
     assert_eq!(client.messages(2).await, "c d");
-    // A caught-up consumer gets what comes.
+    // A consumer that has caught up receives new messages.
     producer.send(publish(4, b"e", None));
     let (receipt, message) = (client.receipt().await, client.message().await);
     assert_eq!((receipt.0, text(&message), message.position), (4, "e".to_owned(), receipt.1));
@@ -94,18 +95,19 @@ async fn shared_consumers_take_turns_and_what_is_not_acknowledged_comes_again() 
 
     first.flow(2);
     second.flow(2);
-    // One by one: what is read together goes to one consumer.
+    // Send one at a time, because messages that are read together go to one consumer.
     let sent = [send(&mut sender, &producer, "a").await, send(&mut sender, &producer, "b").await].concat();
     let received = (one.messages(1).await, two.messages(1).await);
     assert!(received == ("a".into(), "b".into()) || received == ("b".into(), "a".into()), "{received:?}");
     let (mine, theirs) = if received.0 == "a" { (sent[0], sent[1]) } else { (sent[1], sent[0]) };
 
-    // Asked for again.
+    // Request a redelivery.
     first.redeliver(Redeliver::Some(vec![mine]), None);
     let again = tokio::select! { message = one.message() => message, message = two.message() => message };
     assert_eq!((text(&again), again.redelivery_count), (received.0.clone(), 1));
 
-    // Acknowledged by the other one, and after its consumer has gone nothing of it is left.
+    // One consumer acknowledges the other's message. After that one's consumer has closed, the message is not
+    // redelivered.
     first.ack(ack(theirs, None, Some(1)));
     assert_eq!(one.ack_response().await, 1);
     first.ack(ack(mine, None, Some(2)));
@@ -179,7 +181,7 @@ async fn a_failed_write_disconnects_the_producers_and_nothing_confirmed_is_lost(
         other => panic!("expected an error, got {other:?}"),
     }
     assert!(matches!(client.next().await, Outgoing::CloseProducer { producer_id: 1, .. }));
-    // The client comes back, and is refused only while the ledger is being recovered.
+    // The client reconnects, and is refused only while the ledger is being recovered.
     let producer = loop {
         match client.produce_to(TOPIC).await {
             Ok(producer) => break producer,
@@ -219,7 +221,7 @@ async fn a_lost_session_closes_the_topics() {
         consumer.flow(1);
         match client.next().await {
             Outgoing::Message(message) => break message,
-            // Opened before the broker heard of the new session, which closes everything once more.
+            // The topic was opened before the broker learned of the new session, which closes all topics once more.
             Outgoing::CloseConsumer { .. } => {}
             other => panic!("expected a message, got {other:?}"),
         }
@@ -241,7 +243,7 @@ async fn a_slow_connection_stops_the_dispatch_until_it_has_drained() {
     }
     let consumer = reader.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     consumer.flow(1000);
-    // What the broker holds for the connection stays bounded, whatever it is allowed to send.
+    // The bytes that the broker queues for the connection stay bounded, however many permits it has.
     while reader.outbox.bytes() < 2 << 20 {
         tokio::task::yield_now().await;
     }
@@ -337,7 +339,7 @@ async fn readers_and_seeks_begin_where_they_are_told() {
         consumer.flow(100);
         assert_eq!(client.messages(expected.split(' ').count()).await, expected);
     }
-    // Into a batch: what comes before is taken as acknowledged.
+    // Seek into a batch: the earlier messages of the batch count as acknowledged.
     producer.send(publish(3, b"batch", Some(4)));
     let (_, batch) = client.receipt().await;
     assert_eq!(client.messages(1).await, "batch");

@@ -1,6 +1,6 @@
-//! Many topics at once.
+//! Behaviour with many topics at once.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ async fn backlogs_of_many_topics_share_a_narrow_connection() {
         consumers.push(reader.subscribe(&name, "s", SubscriptionType::Exclusive).await.unwrap());
         let producer = writer.produce_to(&name).await.unwrap();
         for sequence in 0..MESSAGES {
-            // Some are larger than the share of a connection.
+            // Some messages are larger than one connection's share of the outbound budget.
             producer.send(publish(sequence as u64, &vec![0; if index % 25 == 0 { 100 << 10 } else { 1 << 10 }], None));
             writer.receipt().await;
         }
@@ -58,7 +58,7 @@ async fn a_watcher_of_many_topics_hears_of_many_changes_at_once() {
     for name in ["t7", "tb"] {
         world.store.delete(&path(name), Expected::Any).await.unwrap();
     }
-    // Or a busy machine would end the gathering.
+    // Pause the clock, or on a busy machine the collection period could end early.
     tokio::time::pause();
     let change = watcher.changed().await.unwrap();
     tokio::time::resume();

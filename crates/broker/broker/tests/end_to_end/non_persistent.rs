@@ -1,4 +1,4 @@
-//! Topics that keep nothing.
+//! Non-persistent topics.
 
 use broker::BrokerErrorKind;
 use broker::door::{DroppedPublish, Outgoing, Position, Redeliver, SeekTo, SubscriptionType, TopicsMode};
@@ -23,7 +23,7 @@ async fn who_is_there_gets_what_it_can_take_and_nobody_gets_the_rest() {
     assert_eq!(send(&mut sender, &producer, "a b c").await, [Position::new(0, 0); 3]);
     assert_eq!(two.messages(3).await, "a b c");
     assert_eq!(one.messages(2).await, "a b");
-    // "c" found no permit, and is not kept for later ones.
+    // There was no permit for "c", and it is not kept for later permits.
     first.flow(100);
     first.stats().await.unwrap();
     send(&mut sender, &producer, "d").await;
@@ -31,7 +31,7 @@ async fn who_is_there_gets_what_it_can_take_and_nobody_gets_the_rest() {
     assert_eq!((text(&message), message.position, message.redelivery_count), ("d".into(), Position::new(0, 0), 0));
     assert_eq!(two.messages(1).await, "d");
 
-    // Acknowledging, asking again and seeking are answered, and change nothing.
+    // Acknowledgements, redelivery requests and seeks are accepted, and change nothing.
     first.ack(ack(message.position, None, Some(7)));
     assert_eq!(one.ack_response().await, 7);
     first.redeliver(Redeliver::All, None);
@@ -66,7 +66,7 @@ async fn shared_and_failover_consumers_share_and_take_over() {
     let mut all: Vec<&str> = mine.split(' ').chain(theirs.split(' ')).collect();
     all.sort_unstable();
     assert_eq!(all, ["a", "b", "c", "d"]);
-    // Nothing waits for acknowledgements, so nothing comes again when a consumer goes.
+    // Acknowledgements are not tracked, so nothing is redelivered when a consumer leaves.
     first.close().await;
     second.flow(10);
     second.stats().await.unwrap();

@@ -1,5 +1,5 @@
-//! Partitioned topics, and what users note down about topics.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Partitioned topics and topic properties.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ async fn a_topic_gets_more_partitions_with_the_subscriptions_of_the_first() {
     for index in 1..4 {
         assert_eq!(broker.subscriptions(&p.partition(index)).await.unwrap(), ["s"], "partition {index}");
     }
-    // Again, after a failure: what is missing is created.
+    // Repeating the call, as after a failure, creates what is missing.
     broker.delete_subscription(&p.partition(3), "s", false).await.unwrap();
     broker.delete_topic(&p.partition(2), false).await.unwrap();
     broker.update_partitions(&p, 4, false).await.unwrap();
@@ -56,14 +56,14 @@ async fn a_topic_gets_more_partitions_with_the_subscriptions_of_the_first() {
     assert_eq!(names, [0, 1, 2, 3].map(|index| p.partition(index).to_string()));
     assert_eq!(kind(broker.create_missed_partitions(&other).await), BrokerErrorKind::TopicNotFound);
 
-    // A name that is taken is in the way, unless that is meant.
+    // An existing topic with the name of a new partition blocks the update, unless it is forced.
     let q = topic("persistent://public/default/q");
     broker.create_topic(&q.partition(1)).await.unwrap();
     create(&broker, &q, 1).await.unwrap();
     assert_eq!(kind(broker.update_partitions(&q, 2, false).await), BrokerErrorKind::PreconditionFailed);
     broker.update_partitions(&q, 2, true).await.unwrap();
 
-    // With somebody there nothing is deleted, not even the partitions that are free.
+    // While a client is connected nothing is deleted, not even the unused partitions.
     assert_eq!(kind(broker.delete_partitioned_topic(&p, false).await), BrokerErrorKind::PreconditionFailed);
     assert_eq!(broker.topics(&p.namespace(), TopicsMode::All, false).await.unwrap().len(), 6);
     broker.delete_partitioned_topic(&p, true).await.unwrap();
@@ -96,7 +96,7 @@ async fn statistics_are_those_of_all_partitions() {
     assert_eq!(stats.partitions[p.partition(2).as_str()].msg_in_counter, 0);
     assert!(broker.partitioned_stats(&p, false, StatsDetail::default()).await.unwrap().partitions.is_empty());
     assert_eq!(broker.partitioned_internal_stats(&p).await.unwrap().partitions.len(), 3);
-    // The name alone has none.
+    // The base name has no statistics of its own.
     assert_eq!(broker.topic_stats(&p).await.err().unwrap().kind, BrokerErrorKind::TopicNotFound);
     assert_eq!(
         broker.partitioned_stats(&p.partition(0), true, StatsDetail::default()).await.err().unwrap().kind,

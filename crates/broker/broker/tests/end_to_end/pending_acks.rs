@@ -1,6 +1,7 @@
-//! Acknowledgements in transactions: nobody gets what one holds, and it is gone or comes again when that one ends.
+//! Transactional acknowledgements. A message that a transaction has acknowledged is not delivered while the transaction
+//! is open. A commit acknowledges it for good, and an abort redelivers it.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,7 +28,7 @@ fn config() -> BrokerConfig {
     }
 }
 
-/// A subscription `s` whose consumer has got `a`, `b` and `c`.
+/// A subscription `s` whose consumer has received `a`, `b` and `c`.
 struct Stage {
     world: World,
     broker: Broker,
@@ -43,7 +44,7 @@ impl Stage {
         let broker = world.start_with(config()).await;
         let client = Client::new(&broker);
         let mut stage = Stage { world, broker, sub_type, client, consumer: None, positions: Vec::new() };
-        // It keeps the topic from being trimmed.
+        // This subscription keeps the topic from being trimmed.
         stage.client.subscribe(TOPIC, "other", Exclusive).await.unwrap();
         stage.positions = stage.send("a b c").await;
         stage.play("join =abc").await;
@@ -56,8 +57,13 @@ impl Stage {
         send(&mut writer, &producer, payloads).await
     }
 
-    /// `1a`: transaction 1 acknowledges `a`; `1<b`: everything through `b`; with `!` behind: that is a conflict. `+1`, `-1`: it is
-    /// committed, aborted. `=ab`: these come; `.` is sent first, to show that nothing else does.
+    /// Runs a script of these steps:
+    ///
+    /// - `1a`: transaction 1 acknowledges `a`. `1<b`: it acknowledges everything up to `b`. A trailing `!` expects a
+    ///   conflict.
+    /// - `+1`, `-1`: transaction 1 is committed or aborted.
+    /// - `=ab`: these messages arrive. With a trailing `.`, a message `.` is published first, to show that nothing else
+    ///   arrives.
     async fn play(&mut self, script: &str) {
         for step in script.split_whitespace() {
             match step.split_at(1) {
@@ -155,9 +161,9 @@ async fn one_by_one() {
         "1a 2b unload +1 -2 unload join =bc.",
         "1a 1a! 2ba! 2b +1 2a!",
         "1a -1 =a 2a unload +2 join =bc.",
-        // Behind a time-out.
+        // The acknowledgement arrives after the transaction has timed out.
         "-1 1a! join =abc.",
-        // The open one keeps the beginning of the log, and the commit is not applied again.
+        // The open transaction retains the start of the log, and the commit is not applied again.
         "1a 2b +2 rewind unload join =bc.",
     ] {
         check(&[Exclusive, Failover, Shared, KeyShared], script).await;
@@ -170,11 +176,11 @@ async fn cumulatively() {
         "1<a 1<b +1 join =c.",
         "1<b 1<a! 2<c! 2a! 2c",
         "1a 2<b! 1<b +1 2<b! join =c.",
-        // Whoever comes meanwhile waits for the end.
+        // A consumer that joins in the meantime waits for the transaction to end.
         "1<b join +1 =c.",
         "1<b unload join -1 =abc.",
         "1<b rewind! +1 rewind join =abc.",
-        // Whether or not the log has been read by then.
+        // The seek is refused whether or not the log has been read by then.
         "1<b unload join rewind!",
         "1<a 1c unload +1 join =b.",
     ] {
@@ -200,7 +206,7 @@ async fn what_is_held_counts_against_no_limit() {
 async fn a_subscription_holds_no_more_than_fits() {
     let mut stage = Stage::new(Shared).await;
     stage.play("1a").await;
-    // As many as fit, without the one that is held.
+    // This many acknowledgements fit only if the one already pending is gone.
     let many = Acks::Individual(vec![(entry(stage.positions[1]), Part::Whole); 1 << 19]);
     for expected in [BrokerErrorKind::TooManyRequests, BrokerErrorKind::TransactionConflict] {
         let refusal = acknowledge(&mut stage.client, stage.consumer.as_ref().unwrap(), 2, many.clone()).await;
