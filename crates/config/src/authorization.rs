@@ -1,4 +1,4 @@
-//! Who may do what: the types of its keys, and what they need beside them.
+//! Value types of the authorization keys, and checks that security keys are set together with their switches.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use authorization::Authorization;
 use super::table::Parse;
 use super::{ConfigError, Serving, Values};
 
-/// Roles, separated by commas.
+/// A comma-separated list of roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roles(pub BTreeSet<String>);
 
@@ -21,19 +21,19 @@ impl Parse for Roles {
 
 const PROVIDER: &str = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider";
 
-/// Whose rules count. There are those of the original's default.
+/// The value of `authorizationProvider`. Only Pulsar's default provider is supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Provider;
 
 impl Parse for Provider {
     const EXPECTED: &'static str =
-        "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider, which is built in; there are no others";
+        "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider, the only supported provider";
     fn parse(text: &str) -> Option<Self> {
         (text == PROVIDER).then_some(Self)
     }
 }
 
-/// `None`: nobody is asked for rights.
+/// Returns the authorization settings, or `None` if authorization is disabled.
 pub(crate) fn authorization(keys: &Serving) -> Option<Authorization> {
     let Provider = keys.authorization_provider;
     keys.authorization_enabled.then(|| Authorization {
@@ -42,7 +42,7 @@ pub(crate) fn authorization(keys: &Serving) -> Option<Authorization> {
     })
 }
 
-/// Keys that somebody counts on, each with the switch without which it keeps nobody out.
+/// Security keys that an operator relies on, each with the switch without which it is not enforced.
 const DETAILS: [(&str, &str); 7] = [
     ("authenticateMetricsEndpoint", "authenticationEnabled"),
     ("authenticationProviders", "authenticationEnabled"),
@@ -53,7 +53,8 @@ const DETAILS: [(&str, &str); 7] = [
     ("superUserRoles", "authorizationEnabled"),
 ];
 
-/// Refuses details without their switch, and to ask for rights where nobody is asked who he is: everybody would be turned away.
+/// Rejects a security key whose switch is not set, and authorization without authentication, which would refuse every
+/// client.
 pub(crate) fn check(values: &Values) -> Result<(), ConfigError> {
     let is_on = |key| values.text(key).is_some_and(|text| text.eq_ignore_ascii_case("true"));
     if is_on("authorizationEnabled") && !is_on("authenticationEnabled") {

@@ -1,85 +1,85 @@
-//! Keys of the original's bookkeeper.conf that `hulse bookie` does not act on: whether they matter, and why.
+//! Keys of `bookkeeper.conf` that `hulse bookie` ignores: whether ignoring them matters, and why they have no effect.
 
 use super::original;
 
-/// What a key that nothing acts on means for an operator who sets it.
+/// The consequence of setting a key that the bookie ignores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absent {
-    /// Nothing is missing: what the key tunes does not exist here. With the reason.
+    /// No feature is missing, because the mechanism that the key tunes does not exist in Hulse. Holds the reason.
     Needless(&'static str),
-    /// Something is not done that the operator counts on; the bookie starts nevertheless. With what to do.
+    /// The key asks for a feature that Hulse lacks; the bookie starts anyway. Holds advice for the operator.
     NotThere(&'static str),
-    /// The original does not know it, either. With the key that may be meant.
+    /// BookKeeper does not have the key either. Holds the most similar known key, if any.
     Unknown(Option<&'static str>),
 }
 
-pub(crate) const OF_OTHERS: &str = "it is about brokers or clients";
-const JAVA: &str = "it tunes the Java virtual machine, its buffers or Netty";
-const JOURNAL: &str = "the log commits whatever waits, without delays, files or buffers to tune; every add is durable before it is acknowledged";
-const ENTRY_LOG: &str = "entries are stored once, in segments of the log; there are no entry log files, index files or caches of them to tune";
-const ROCKSDB: &str = "there is no RocksDB: indexes lie in the segments";
-const SCRUB: &str = "records are verified by the segment, not one by one: localScrubBytesPerSecond bounds it";
-const THREADS: &str = "adds, long polls and the log need no pools of threads";
+pub(crate) const OF_OTHERS: &str = "the key applies to brokers or clients, not to bookies";
+const JAVA: &str = "the key tunes the JVM, its buffers or Netty, which Hulse does not use";
+const JOURNAL: &str = "the bookie's log commits all pending writes at once and has no delays, journal files or buffers to tune; every add is durable before it is acknowledged";
+const ENTRY_LOG: &str = "entries are stored once, in the segments of the bookie's log, so there are no entry log files, index files or caches for them to tune";
+const ROCKSDB: &str = "there is no RocksDB in Hulse: indexes are stored in the log segments";
+const SCRUB: &str = "the scrubber verifies whole segments, not single entries; limit its rate with localScrubBytesPerSecond";
+const THREADS: &str = "the bookie does not use thread pools for adds, long polls or its log";
 const AUTO_RECOVERY: &str =
-    "auto-recovery works on one ledger at a time, and looks at a few while it checks them: there is nothing to tune";
+    "auto-recovery replicates one ledger at a time and checks only a few ledgers at once, so it has no such limit to tune";
 const RACKS: &str =
-    "racks are read from the metadata node /bookies, where `pulsar-admin bookies set-bookie-rack` writes them";
+    "rack assignments are read from the metadata node /bookies; set them with `pulsar-admin bookies set-bookie-rack`";
 const CLIENT: &str =
-    "auto-recovery makes no ledgers, waits for every replica, and comes back to what it could not copy";
-const METADATA: &str = "the metadata store's client paces and repeats its requests by itself";
+    "the key tunes the BookKeeper client, but auto-recovery creates no ledgers, waits for every replica and retries later what it could not copy";
+const METADATA: &str = "the built-in metadata store client throttles and retries its requests itself";
 
-/// The key, the value at which it says nothing (empty: no such value), and what it is.
+/// Individual keys: the name, the value at which the key requests nothing (empty if there is none), and the
+/// classification.
 const TABLE: &[(&str, &str, Absent)] = &[
     ("networkTopologyScriptFileName", "", Absent::NotThere(RACKS)),
     (
         "auditorLedgerVerificationPercentage",
         "0",
         Absent::NotThere(
-            "only the first and the last entry of each fragment are looked for; auditorReplicasCheckInterval finds gaps between them, \
-             and a bookie of ours verifies all that it has by itself (localScrubInterval)",
+            "the auditor checks only the first and last entry of each fragment; set auditorReplicasCheckInterval to find missing entries between them; a Hulse bookie also verifies all its own data (localScrubInterval)",
         ),
     ),
     (
         "extraServerComponents",
         "",
-        Absent::NotThere("no component of the original can be loaded: run it in a bookie of the original"),
+        Absent::NotThere("Hulse cannot load BookKeeper's Java server components; run them in a Java bookie"),
     ),
     (
         "dataIntegrityChecking",
         "false",
         Absent::NotThere(
-            "every record of the log has a checksum, and an unclean stop loses nothing that was acknowledged",
+            "Hulse has no separate data integrity check: every log record has a checksum, and an unclean shutdown loses no acknowledged entry",
         ),
     ),
     (
         "persistBookieStatusEnabled",
         "false",
         Absent::NotThere(
-            "whether the bookie was set read-only by hand is forgotten when it stops: use forceReadOnlyBookie",
+            "a read-only state that was set by an operator does not survive a restart; use forceReadOnlyBookie instead",
         ),
     ),
-    ("sanityCheckMetricsEnabled", "false", Absent::NotThere("ask /api/v1/bookie/sanity instead")),
-    ("tlsProvider", "", Absent::Needless("there is one implementation of TLS")),
-    ("tlsTrustStoreType", "", Absent::Needless("tlsKeyStoreType counts for all files")),
-    ("tlsTrustStorePasswordPath", "", Absent::Needless("certificates in PEM have no password")),
-    ("ledgerStorageClass", "", Absent::Needless("there is one kind of storage")),
+    ("sanityCheckMetricsEnabled", "false", Absent::NotThere("sanity checks are not exported as metrics; request /api/v1/bookie/sanity instead")),
+    ("tlsProvider", "", Absent::Needless("Hulse has one built-in TLS implementation")),
+    ("tlsTrustStoreType", "", Absent::Needless("tlsKeyStoreType applies to all TLS files, including the trust store")),
+    ("tlsTrustStorePasswordPath", "", Absent::Needless("the trust store is a PEM file, which has no password")),
+    ("ledgerStorageClass", "", Absent::Needless("Hulse has one built-in ledger storage implementation")),
     ("registrationManagerClass", "", Absent::Needless(METADATA)),
     ("metastoreImplClass", "", Absent::Needless(METADATA)),
-    ("httpServerClass", "", Absent::Needless("there is one HTTP server")),
-    ("verifyMetadataOnGC", "", Absent::Needless("every ledger's metadata is looked at before the ledger is deleted")),
+    ("httpServerClass", "", Absent::Needless("Hulse has one built-in HTTP server")),
+    ("verifyMetadataOnGC", "", Absent::Needless("garbage collection always checks a ledger's metadata before it deletes the ledger")),
     (
         "gcOverreplicatedLedgerMaxConcurrentRequests",
         "",
-        Absent::Needless("gcMetadataOpRateLimit paces these reads, too"),
+        Absent::Needless("gcMetadataOpRateLimit also limits the metadata reads of the search for over-replicated ledgers"),
     ),
     (
         "bookieDeathWatchInterval",
         "",
-        Absent::Needless("a log that fails takes no more writes, and the bookie registers as read-only"),
+        Absent::Needless("no watchdog is needed: when the log fails, it stops accepting writes and the bookie registers as read-only"),
     ),
 ];
 
-/// Beginnings of names, and why none of those keys is needed.
+/// Key name prefixes, each with the reason why the keys that start with it are not needed.
 const FAMILIES: &[(&str, &str)] = &[
     ("allocator", JAVA),
     ("byteBufAllocator", JAVA),
@@ -98,7 +98,7 @@ const FAMILIES: &[(&str, &str)] = &[
     ("enableStatistics", JAVA),
     ("limitStatsLogging", JAVA),
     ("codahale", JAVA),
-    ("prometheusStats", "quantiles are of the last minute or two"),
+    ("prometheusStats", "Prometheus quantiles always cover the last one to two minutes"),
     ("preserveMdcForTaskExecution", JAVA),
     ("entryFormatterClass", JAVA),
     ("ledgerIdFormatterClass", JAVA),
@@ -141,8 +141,8 @@ const FAMILIES: &[(&str, &str)] = &[
     ("zkRetry", METADATA),
     ("zkRequestRateLimit", METADATA),
     ("metastore", METADATA),
-    ("compaction", "compaction is paced by isThrottleByBytes, compactionRateByBytes and compactionRateByEntries"),
-    ("forceAllowCompaction", "see isForceGCAllowWhenNoSpace"),
+    ("compaction", "the compaction rate is set with isThrottleByBytes, compactionRateByBytes and compactionRateByEntries"),
+    ("forceAllowCompaction", "use isForceGCAllowWhenNoSpace to let compaction run on a full disk"),
     ("ledgerManagerType", METADATA),
     ("zkReplication", AUTO_RECOVERY),
     ("auditor", AUTO_RECOVERY),
@@ -150,20 +150,21 @@ const FAMILIES: &[(&str, &str)] = &[
     ("inFlightReadEntryNumInLedgerChecker", AUTO_RECOVERY),
     ("reppDnsResolverClass", RACKS),
     ("networkTopology", RACKS),
-    ("repp", "replicas stand in two regions if possible, whichever they are"),
-    ("ignoreLocalNodeInPlacementPolicy", "it does not matter where auto-recovery runs"),
+    ("repp", "region-aware placement puts replicas in any two regions if possible and cannot be tuned further"),
+    ("ignoreLocalNodeInPlacementPolicy", "replica placement does not depend on the host on which auto-recovery runs"),
     ("enforceMinNumFaultDomainsForWrite", CLIENT),
     ("enableHealthCheck", CLIENT),
-    ("useV2WireProtocol", "bookies are spoken to in the leaner form of their protocol"),
+    ("useV2WireProtocol", "auto-recovery always uses the V2 wire protocol to talk to bookies"),
     ("ledgerMetadataVersion", CLIENT),
     ("storeSystemTimeAsLedgerCreationTime", CLIENT),
-    ("storageserver.", "the table service is not there"),
-    ("dlog.", "the table service is not there"),
-    ("storage.", "the table service is not there"),
+    ("storageserver.", "Hulse does not implement BookKeeper's table service"),
+    ("dlog.", "Hulse does not implement BookKeeper's table service"),
+    ("storage.", "Hulse does not implement BookKeeper's table service"),
     ("opts.", JAVA),
 ];
 
-/// What setting `key` to `value` means. Keys that protect are not asked for here: no bookie starts with one.
+/// Classifies an ignored `key` that is set to `value`. Unsupported security keys never get here, because they prevent
+/// startup.
 pub(crate) fn of(key: &str, value: &str) -> Absent {
     if let Some((_, neutral, absent)) = TABLE.iter().find(|(name, ..)| *name == key) {
         let says_nothing = value.is_empty() || (!neutral.is_empty() && value == *neutral);

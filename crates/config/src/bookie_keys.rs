@@ -1,48 +1,48 @@
-//! The keys of `hulse bookie`, as in the original's bookkeeper.conf.
+//! The keys of `hulse bookie`, named as in BookKeeper's `bookkeeper.conf`.
 
 use super::table::{AtLeastOne, Host, Parse, Threshold, keys};
 use super::tls_keys::Switch;
 
-/// Folders, separated by commas.
+/// A comma-separated list of directories.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Folders(pub Vec<String>);
 
 impl Parse for Folders {
-    const EXPECTED: &'static str = "folders, separated by commas";
+    const EXPECTED: &'static str = "directories, separated by commas";
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() {
             return Some(Self(Vec::new()));
         }
         let folders: Vec<String> = text.split(',').map(|folder| folder.trim().to_owned()).collect();
-        // Cookies separate folders by tabs.
+        // A cookie uses tabs to separate directories, so a path must not contain one.
         let is_fine = |folder: &String| !folder.is_empty() && !folder.contains('\t');
         folders.iter().all(is_fine).then_some(Self(folders))
     }
 }
 
-/// A part of a whole.
+/// A fraction from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Share(pub f64);
 
 impl Parse for Share {
-    const EXPECTED: &'static str = "a share from 0 to 1";
+    const EXPECTED: &'static str = "a fraction from 0 to 1";
     fn parse(text: &str) -> Option<Self> {
         text.parse().ok().filter(|share| (0.0..=1.0).contains(share)).map(Self)
     }
 }
 
-/// A share that may be left out.
+/// A fraction from 0 to 1, or `None` if the value is empty.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct OptionalShare(pub Option<f64>);
 
 impl Parse for OptionalShare {
-    const EXPECTED: &'static str = "a share from 0 to 1, or nothing";
+    const EXPECTED: &'static str = "a fraction from 0 to 1, or an empty value";
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() { Some(Self(None)) } else { Share::parse(text).map(|share| Self(Some(share.0))) }
     }
 }
 
-/// An amount of disk.
+/// An amount of disk space in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bytes(pub u64);
 
@@ -53,18 +53,18 @@ impl Parse for Bytes {
     }
 }
 
-/// In the key's unit; 0 or less turns something off.
+/// A positive number in the key's unit, or `None` for 0 or less, which disables the feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interval(pub Option<u64>);
 
 impl Parse for Interval {
-    const EXPECTED: &'static str = "a whole number; 0 or less: never";
+    const EXPECTED: &'static str = "a whole number, 0 or less to disable";
     fn parse(text: &str) -> Option<Self> {
         text.parse::<i64>().ok().map(|ms| Self(u64::try_from(ms).ok().filter(|ms| *ms > 0)))
     }
 }
 
-/// How replicas are spread, by the name of the original's class.
+/// The ensemble placement policy, configured by the name of BookKeeper's Java class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PolicyClass {
     Random,
@@ -75,7 +75,7 @@ pub enum PolicyClass {
 
 impl Parse for PolicyClass {
     const EXPECTED: &'static str = "RackawareEnsemblePlacementPolicy, RegionAwareEnsemblePlacementPolicy, \
-         ZoneawareEnsemblePlacementPolicy or DefaultEnsemblePlacementPolicy, all of org.apache.bookkeeper.client";
+         ZoneawareEnsemblePlacementPolicy or DefaultEnsemblePlacementPolicy, all in the package org.apache.bookkeeper.client";
     fn parse(text: &str) -> Option<Self> {
         match text.strip_prefix("org.apache.bookkeeper.client.").unwrap_or(text) {
             "RackawareEnsemblePlacementPolicy" => Some(Self::RackAware),
@@ -88,104 +88,104 @@ impl Parse for PolicyClass {
 }
 
 keys! {
-    /// Every key that `hulse bookie` acts on.
+    /// The keys that `hulse bookie` uses.
     Bookie;
-    "bookiePort" bookie_port: u16 = "3181", "port", "where clients of ledgers connect to; 0 takes a free port (with allowEphemeralPorts)";
-    "allowEphemeralPorts" allow_ephemeral_ports: bool = "false", "", "bookiePort may be 0; needs a bookieId, because the port is another one after each start";
-    "bookieId" bookie_id: String = "", "id", "name of this bookie for ever: letters, digits and -.:_; empty: its address and port, which must not change then";
-    "advertisedAddress" advertised_address: Host = "", "host", "what clients are told; empty: the address of listeningInterface, or of this host's name";
-    "listeningInterface" listening_interface: String = "", "interface", "listen only there, for example eth0; empty: everywhere";
-    "useHostNameAsBookieID" use_host_name_as_bookie_id: bool = "false", "", "the id is made of the name of the address";
-    "useShortHostName" use_short_host_name: bool = "false", "", "of that name only what stands before the first dot";
-    "allowLoopback" allow_loopback: bool = "false", "", "the bookie may be known by a loopback address: all clients are on this machine";
-    "metadataServiceUri" metadata_service_uri: String = "", "uri", "where the cluster's metadata is: zk+hierarchical://host:2181;host:2181/ledgers, metadata-store:zk:host:2181, metadata-store:etcd:http://host:2379; metadata-store:memory:local to try it alone";
-    "zkServers" zk_servers: String = "", "host:port,…", "older form of the same, if metadataServiceUri is empty";
-    "zkLedgersRootPath" zk_ledgers_root_path: String = "/ledgers", "path", "belongs to zkServers";
-    "ledgerManagerFactoryClass" ledger_manager_factory_class: String = "", "class", "belongs to zkServers: layout of the tree of ledgers; empty: what the cluster's LAYOUT says";
-    "zkTimeout" zk_timeout: AtLeastOne = "10000", "ms", "metadata session: how long this bookie stays listed without a word, and how long a start waits for its former registration to go";
-    "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "certificates and login for the metadata store: YAML for etcd, the properties of its client for ZooKeeper";
-    "zkEnableSecurity" zk_enable_security: bool = "false", "", "new nodes of ZooKeeper are only for those who log in as this process does";
-    "jute.maxbuffer" max_packet_bytes: AtLeastOne = "10485760", "bytes", "that a request to ZooKeeper may have, with the value that it writes; the servers have a limit of the same name, by default of 1048575";
-    "journalDirectories" journal_directories: Folders = "", "folders", "the log, one folder for each disk; empty: journalDirectory";
-    "journalDirectory" journal_directory: Folders = "data/bookkeeper/journal", "folder", "older form of the same";
-    "ledgerDirectories" ledger_directories: Folders = "data/bookkeeper/ledgers", "folders", "where compaction puts the log's entries, sorted; on other disks than the journal folders: every segment, as soon as it is full";
-    "indexDirectories" index_directories: Folders = "", "folders", "belong to the bookie's cookie only: indexes lie beside the entries; empty: as ledgerDirectories";
-    "allowStorageExpansion" allow_storage_expansion: bool = "false", "", "ledger folders may be added to those of former starts";
-    "allowMultipleDirsUnderSameDiskPartition" allow_folders_on_same_disk: bool = "true", "", "several journal or ledger folders may lie on one file system";
-    "httpServerEnabled" http_server_enabled: bool = "false", "", "admin pages over HTTP";
-    "httpServerPort" http_server_port: u16 = "8080", "port", "of the admin pages and metrics";
-    "httpServerTlsEnable" http_server_tls: bool = "false", "", "the admin pages are served over HTTPS only";
-    "httpServerKeyStorePath" http_server_identity: String = "", "file", "certificate and private key for them, in one PEM file (the original: a key store)";
-    "httpServerTrustStorePath" http_server_trusted: String = "", "file", "authorities of those who may read them, in PEM; empty: everybody may";
-    "httpServerHost" http_server_host: Host = "0.0.0.0", "address", "where the admin pages listen; they have no authentication";
-    "gcWaitTime" gc_wait_time: Interval = "600000", "ms", "between looks at which ledgers were deleted; 0: never";
-    "gcOverreplicatedLedgerWaitTime" gc_overreplicated_ledger_wait_time: Interval = "86400000", "ms", "between looks for closed ledgers that no longer name this bookie; 0: never";
-    "gcMetadataOpRateLimit" gc_metadata_op_rate_limit: AtLeastOne = "1000", "1/s", "reads of metadata while ledgers are looked for";
-    "gcMaxShareOfLedgersAtOnce" gc_max_share_of_ledgers_at_once: Share = "0.5", "share", "if more of this bookie's ledgers would go at once, none goes and an error says so (beyond 100 ledgers; not in the original)";
-    "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "share", "segments with a smaller share of live bytes are rewritten often; 0: never";
-    "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "how often; 0 or less: never";
-    "minorCompactionMaxTimeMillis" minor_compaction_max_time_ms: i64 = "-1", "ms", "no merge begins after so long; -1: no limit";
-    "majorCompactionThreshold" major_compaction_threshold: Threshold = "0.8", "share", "segments with a smaller share of live bytes are rewritten now and then; 0: never";
-    "majorCompactionInterval" major_compaction_interval: i64 = "86400", "s", "how often; 0 or less: never";
-    "majorCompactionMaxTimeMillis" major_compaction_max_time_ms: i64 = "-1", "ms", "no merge begins after so long; -1: no limit";
-    "isThrottleByBytes" is_throttle_by_bytes: bool = "false", "", "compactionRateByBytes counts, else compactionRateByEntries";
-    "compactionRateByEntries" compaction_rate_by_entries: u32 = "1000", "1/s", "entries that compaction moves; 0: no limit";
-    "compactionRateByBytes" compaction_rate_by_bytes: u32 = "1000000", "bytes/s", "the same in bytes";
-    "isForceGCAllowWhenNoSpace" is_force_gc_allow_when_no_space: bool = "false", "", "compaction goes on while the disk is full, out of a reserve";
-    "readOnlyModeEnabled" read_only_mode_enabled: bool = "true", "", "a bookie that cannot take writes serves reads; false: it ends";
-    "forceReadOnlyBookie" force_read_only_bookie: bool = "false", "", "take no writes whatever happens";
-    "diskUsageThreshold" disk_usage_threshold: Share = "0.95", "share", "a folder whose disk is fuller takes no entries; if all are, the bookie is read-only";
-    "diskUsageLwmThreshold" disk_usage_lwm_threshold: OptionalShare = "", "share", "a full disk takes entries again below this; empty: as diskUsageThreshold";
-    "diskUsageWarnThreshold" disk_usage_warn_threshold: Share = "0.90", "share", "a disk that is fuller is said to be nearly full";
-    "minUsableSizeForHighPriorityWrites" min_usable_size_for_high_priority_writes: Bytes = "1288490188", "bytes", "entries of recoveries and replication are taken while so much is free";
-    "readOnlyModeOnAnyDiskFullEnabled" read_only_mode_on_any_disk_full: bool = "false", "", "one full disk makes the whole bookie read-only";
-    "diskCheckInterval" disk_check_interval: AtLeastOne = "10000", "ms", "between looks at how full the disks are";
-    "localScrubInterval" local_scrub_interval: Interval = "604800", "s", "from the beginning of one pass that verifies all stored records to that of the next; 0: never (the original's default)";
-    "localScrubBytesPerSecond" local_scrub_bytes_per_second: AtLeastOne = "5000000", "bytes/s", "what such a pass reads at most, in each log folder (not in the original)";
-    "autoRecoveryDaemonEnabled" auto_recovery_daemon_enabled: bool = "false", "", "auto-recovery runs in this process, too: a bookie that is lost is replaced in all its ledgers";
-    "lostBookieRecoveryDelay" lost_bookie_recovery_delay: u32 = "0", "s", "how long a single bookie may be gone before its ledgers are copied, in a cluster where nobody has said it yet (`hulse shell lostbookierecoverydelay`)";
-    "auditorPeriodicBookieCheckInterval" auditor_periodic_bookie_check_interval: Interval = "86400", "s", "between looks at which bookies the ledgers name; 0: only when a bookie goes";
-    "auditorPeriodicCheckInterval" auditor_periodic_check_interval: Interval = "604800", "s", "between checks that the first and last entries of all ledgers are where they should be; 0: never";
-    "auditorPeriodicPlacementPolicyCheckInterval" auditor_placement_check_interval: Interval = "0", "s", "between looks for closed ledgers whose replicas are closer together than ensemblePlacementPolicy asks for; 0: never";
-    "repairedPlacementPolicyNotAdheringBookieEnabled" repairs_placement: bool = "false", "", "replicas of such ledgers are moved apart";
-    "auditorReplicasCheckInterval" auditor_replicas_check_interval: Interval = "0", "s", "between checks that no entry of a closed ledger lacks a replica, by lists of entries; what is missing is reported; 0: never";
-    "ensemblePlacementPolicy" placement_policy: PolicyClass = "org.apache.bookkeeper.client.RackawareEnsemblePlacementPolicy", "class", "where auto-recovery puts replicas: in other racks (or RegionAware…, Zoneaware…), by the racks in the node /bookies; Default…: anywhere";
-    "minNumRacksPerWriteQuorum" min_racks: AtLeastOne = "2", "racks", "that the bookies of an entry are in, if possible";
-    "enforceMinNumRacksPerWriteQuorum" enforces_min_racks: bool = "false", "", "rather copy nothing than have entries in fewer racks";
-    "minNumZonesPerWriteQuorum" min_zones: AtLeastOne = "2", "zones", "the same for ZoneawareEnsemblePlacementPolicy";
-    "desiredNumZonesPerWriteQuorum" desired_zones: AtLeastOne = "3", "zones", "that would be better still";
-    "enforceStrictZoneawarePlacement" enforces_zones: bool = "true", "", "rather copy nothing than have entries in fewer zones than minNumZonesPerWriteQuorum";
-    "openLedgerRereplicationGracePeriod" open_ledger_rereplication_grace_period: u32 = "30000", "ms", "how long the writer of an open ledger may take to replace a lost bookie before the ledger is closed";
-    "rereplicationEntryBatchSize" rereplication_entry_batch_size: AtLeastOne = "10", "entries", "that are copied at once";
-    "replicationRateByBytes" replication_rate_by_bytes: Interval = "-1", "bytes/s", "that are copied at most; 0 or less: no limit";
-    "rwRereplicateBackoffMs" rw_rereplicate_backoff_ms: AtLeastOne = "5000", "ms", "after a ledger could not be copied; it doubles with each further failure";
-    "lockReleaseOfFailedLedgerGracePeriod" lock_release_of_failed_ledger_grace_period: u32 = "300000", "ms", "what that grows to";
-    "storeSystemTimeAsLedgerUnderreplicatedMarkTime" under_replicated_mark_times: bool = "true", "", "marks of ledgers say when they were made";
-    "nettyMaxFrameSizeBytes" netty_max_frame_size_bytes: AtLeastOne = "5242880", "bytes", "largest request, its length word included";
-    "maxBatchReadSize" max_batch_read_size: AtLeastOne = "5242880", "bytes", "largest answer to a batch read, unless its first entry is larger";
-    "maxAddsInProgressLimit" max_adds_in_progress_limit: u32 = "0", "adds", "when so many wait for their commit, no connection is read; 0: no limit but that of memory";
-    "maxReadsInProgressLimit" max_reads_in_progress_limit: u32 = "0", "reads", "the same for reads";
-    "maxPendingAddRequestsPerThread" max_pending_adds_per_thread: u32 = "10000", "adds", "more on one thread are answered with too many requests; 0: no limit";
-    "maxPendingReadRequestsPerThread" max_pending_reads_per_thread: u32 = "10000", "reads", "the same for reads that wait for the disk";
-    "serverNumIOThreads" server_num_io_threads: u32 = "0", "threads", "that serve connections; 0: one per core (the original: two per core)";
-    "numReadWorkerThreads" num_read_worker_threads: AtLeastOne = "8", "threads", "that wait for the disk";
-    "numHighPriorityWorkerThreads" num_high_priority_worker_threads: AtLeastOne = "8", "threads", "the same for fencing, recovery and other urgent reads";
-    "tlsProviderFactoryClass" tls_provider_factory_class: String = "", "class", "org.apache.bookkeeper.tls.TLSContextFactory: clients may switch to TLS; empty: they may not";
-    "tlsKeyStoreType" tls_key_store_type: String = "JKS", "type", "of key, certificate and trust store: only PEM is possible";
-    "tlsCertificatePath" tls_certificate_path: String = "", "file", "the bookie's certificate, then those that lead to its authority, in PEM";
-    "tlsKeyStore" tls_key_store: String = "", "file", "the private key, in PEM and not encrypted";
-    "tlsTrustStore" tls_trust_store: String = "", "file", "authorities of the clients' certificates, in PEM";
-    "clientTrustStore" client_trust_store: String = "", "file", "authorities of other bookies' certificates, for auto-recovery and admin pages, which reach them with TLS if tlsProviderFactoryClass is set; empty: tlsTrustStore";
-    "clientKeyStore" client_key_store: String = "", "file", "the private key for bookies that ask for a certificate; empty: tlsKeyStore";
-    "tlsClientAuthentication" tls_client_authentication: bool = "false", "", "refuse clients without a certificate of these authorities";
-    "onlySecureClientsAllowed" only_secure_clients: Switch = "", "", "refuse clients that do not switch to TLS; empty: as tlsClientAuthentication (not in the original)";
-    "tlsEnabledProtocols" tls_protocols: String = "", "", "that the bookie's port offers: TLSv1.3, TLSv1.2; empty: both";
-    "tlsEnabledCipherSuites" tls_ciphers: String = "", "", "the same of ciphers, with commas; empty: all without known weaknesses";
-    "tlsCertFilesRefreshDurationSeconds" tls_refresh_seconds: u32 = "0", "s", "how often the files are looked at again; 0: never";
-    "statsProviderClass" stats_provider_class: String = "", "class", "org.apache.bookkeeper.stats.prometheus.PrometheusMetricsProvider: metrics on a port of their own, unless httpServerEnabled";
-    "prometheusStatsHttpEnable" prometheus_stats_http_enable: bool = "true", "", "false: not on a port of their own";
-    "prometheusStatsHttpAddress" prometheus_stats_http_address: Host = "0.0.0.0", "address", "where that port listens";
-    "prometheusStatsHttpPort" prometheus_stats_http_port: u16 = "8000", "port", "that port";
+    "bookiePort" bookie_port: u16 = "3181", "port", "Port on which the bookie serves BookKeeper clients. 0 picks a free port and requires allowEphemeralPorts.";
+    "allowEphemeralPorts" allow_ephemeral_ports: bool = "false", "", "Allow bookiePort=0. Requires bookieId, because the port changes with every start.";
+    "bookieId" bookie_id: String = "", "id", "Permanent id of this bookie, made of letters, digits and the characters -.:_ only. If empty, the id is the bookie's address and port, which then must not change.";
+    "advertisedAddress" advertised_address: Host = "", "host", "Host name or IP address that the bookie advertises to clients. If empty, the address of listeningInterface is used, or else the address of this machine's host name.";
+    "listeningInterface" listening_interface: String = "", "interface", "Network interface on which the bookie listens, for example eth0. If empty, it listens on all interfaces.";
+    "useHostNameAsBookieID" use_host_name_as_bookie_id: bool = "false", "", "Build the bookie id from the host name of the bookie's address instead of the IP address.";
+    "useShortHostName" use_short_host_name: bool = "false", "", "With useHostNameAsBookieID, use only the part of the host name before the first dot.";
+    "allowLoopback" allow_loopback: bool = "false", "", "Allow the bookie to advertise a loopback address. This works only if all clients run on the same machine.";
+    "metadataServiceUri" metadata_service_uri: String = "", "uri", "URI of the cluster's metadata store, such as zk+hierarchical://host:2181;host:2181/ledgers, metadata-store:zk:host:2181 or metadata-store:etcd:http://host:2379. Use metadata-store:memory:local to try out a single bookie.";
+    "zkServers" zk_servers: String = "", "host:port,…", "ZooKeeper servers that hold the cluster's metadata. Legacy form of metadataServiceUri, used only if that key is empty.";
+    "zkLedgersRootPath" zk_ledgers_root_path: String = "/ledgers", "path", "ZooKeeper path under which ledger metadata is stored. Used only with zkServers.";
+    "ledgerManagerFactoryClass" ledger_manager_factory_class: String = "", "class", "Ledger manager class, which determines the layout of the ledger metadata tree. Used only with zkServers. If empty, the layout is read from the cluster's LAYOUT node.";
+    "zkTimeout" zk_timeout: AtLeastOne = "10000", "ms", "Metadata session timeout: how long the bookie stays registered without contact to the metadata store, and how long a starting bookie waits for its previous registration to expire.";
+    "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "File with the TLS certificates and credentials for the metadata store: YAML for etcd, client properties for ZooKeeper.";
+    "zkEnableSecurity" zk_enable_security: bool = "false", "", "Create ZooKeeper nodes with an ACL that admits only clients authenticated with the same identity as this process.";
+    "jute.maxbuffer" max_packet_bytes: AtLeastOne = "10485760", "bytes", "Maximum size of a request to ZooKeeper, including the value that it writes. ZooKeeper servers have their own limit of the same name, 1048575 by default.";
+    "journalDirectories" journal_directories: Folders = "", "folders", "Directories for the bookie's log, one per disk. If empty, journalDirectory is used.";
+    "journalDirectory" journal_directory: Folders = "data/bookkeeper/journal", "folder", "Directory for the bookie's log. Legacy form of journalDirectories, used only if that key is empty.";
+    "ledgerDirectories" ledger_directories: Folders = "data/bookkeeper/ledgers", "folders", "Directories in which compaction stores the log's entries in sorted order. If they are on other disks than the journal directories, every segment is moved there as soon as it is full.";
+    "indexDirectories" index_directories: Folders = "", "folders", "Index directories, which are only recorded in the bookie's cookie: Hulse stores indexes next to the entries. If empty, they are the same as ledgerDirectories.";
+    "allowStorageExpansion" allow_storage_expansion: bool = "false", "", "Allow adding ledger directories to those that the bookie was started with before.";
+    "allowMultipleDirsUnderSameDiskPartition" allow_folders_on_same_disk: bool = "true", "", "Allow several journal directories or several ledger directories on the same file system.";
+    "httpServerEnabled" http_server_enabled: bool = "false", "", "Serve the bookie's HTTP admin API.";
+    "httpServerPort" http_server_port: u16 = "8080", "port", "Port of the bookie's HTTP admin API and metrics.";
+    "httpServerTlsEnable" http_server_tls: bool = "false", "", "Serve the bookie's admin API over HTTPS only.";
+    "httpServerKeyStorePath" http_server_identity: String = "", "file", "PEM file with the certificate and private key for the bookie's HTTPS admin API. BookKeeper expects a Java key store here.";
+    "httpServerTrustStorePath" http_server_trusted: String = "", "file", "PEM file with the CA certificates that verify clients of the bookie's HTTPS admin API (mTLS). If empty, any client may connect.";
+    "httpServerHost" http_server_host: Host = "0.0.0.0", "address", "Address on which the bookie's HTTP admin API listens. The API has no authentication.";
+    "gcWaitTime" gc_wait_time: Interval = "600000", "ms", "Interval between garbage collection runs, which look for deleted ledgers. 0 disables them.";
+    "gcOverreplicatedLedgerWaitTime" gc_overreplicated_ledger_wait_time: Interval = "86400000", "ms", "Interval between searches for over-replicated ledgers: closed ledgers whose metadata no longer lists this bookie. 0 disables them.";
+    "gcMetadataOpRateLimit" gc_metadata_op_rate_limit: AtLeastOne = "1000", "1/s", "Rate limit for the metadata reads of garbage collection.";
+    "gcMaxShareOfLedgersAtOnce" gc_max_share_of_ledgers_at_once: Share = "0.5", "share", "Maximum fraction of this bookie's ledgers that one garbage collection run may delete. A run that would delete more deletes nothing and logs an error; up to 100 ledgers are always allowed. Not in BookKeeper.";
+    "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "share", "Minor compaction rewrites segments whose fraction of live bytes is below this value. 0 disables minor compaction.";
+    "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "Interval between minor compactions. 0 or less disables them.";
+    "minorCompactionMaxTimeMillis" minor_compaction_max_time_ms: i64 = "-1", "ms", "Time after which a running minor compaction starts no further merges. -1 means no limit.";
+    "majorCompactionThreshold" major_compaction_threshold: Threshold = "0.8", "share", "Major compaction rewrites segments whose fraction of live bytes is below this value. 0 disables major compaction.";
+    "majorCompactionInterval" major_compaction_interval: i64 = "86400", "s", "Interval between major compactions. 0 or less disables them.";
+    "majorCompactionMaxTimeMillis" major_compaction_max_time_ms: i64 = "-1", "ms", "Time after which a running major compaction starts no further merges. -1 means no limit.";
+    "isThrottleByBytes" is_throttle_by_bytes: bool = "false", "", "Throttle segment compaction by compactionRateByBytes instead of compactionRateByEntries.";
+    "compactionRateByEntries" compaction_rate_by_entries: u32 = "1000", "1/s", "Rate limit for segment compaction in entries per second, used if isThrottleByBytes is false. 0 means no limit.";
+    "compactionRateByBytes" compaction_rate_by_bytes: u32 = "1000000", "bytes/s", "Rate limit for segment compaction in bytes per second, used if isThrottleByBytes is true. 0 means no limit.";
+    "isForceGCAllowWhenNoSpace" is_force_gc_allow_when_no_space: bool = "false", "", "Keep compacting segments while the disk is full, using reserved space.";
+    "readOnlyModeEnabled" read_only_mode_enabled: bool = "true", "", "Keep serving reads when the bookie cannot accept writes. If false, the bookie shuts down instead.";
+    "forceReadOnlyBookie" force_read_only_bookie: bool = "false", "", "Always run the bookie in read-only mode.";
+    "diskUsageThreshold" disk_usage_threshold: Share = "0.95", "share", "Disk usage above which a directory accepts no more entries. If all directories are above it, the bookie becomes read-only.";
+    "diskUsageLwmThreshold" disk_usage_lwm_threshold: OptionalShare = "", "share", "Disk usage below which a full disk accepts entries again (low-water mark). If empty, diskUsageThreshold is used.";
+    "diskUsageWarnThreshold" disk_usage_warn_threshold: Share = "0.90", "share", "Disk usage above which a disk is reported as nearly full.";
+    "minUsableSizeForHighPriorityWrites" min_usable_size_for_high_priority_writes: Bytes = "1288490188", "bytes", "Minimum free disk space for high-priority writes: entries from ledger recovery and replication are accepted while this much is free.";
+    "readOnlyModeOnAnyDiskFullEnabled" read_only_mode_on_any_disk_full: bool = "false", "", "Make the whole bookie read-only as soon as any one of its disks is full.";
+    "diskCheckInterval" disk_check_interval: AtLeastOne = "10000", "ms", "Interval between checks of the disk usage.";
+    "localScrubInterval" local_scrub_interval: Interval = "604800", "s", "Interval between the starts of two scrub passes, which check all stored records for corruption. 0 disables scrubbing, which is BookKeeper's default.";
+    "localScrubBytesPerSecond" local_scrub_bytes_per_second: AtLeastOne = "5000000", "bytes/s", "Rate limit for the reads of a scrub pass, per journal directory. Not in BookKeeper.";
+    "autoRecoveryDaemonEnabled" auto_recovery_daemon_enabled: bool = "false", "", "Run auto-recovery inside the bookie process. Auto-recovery replaces a lost bookie in all of its ledgers.";
+    "lostBookieRecoveryDelay" lost_bookie_recovery_delay: u32 = "0", "s", "Time for which a single bookie may be unavailable before its ledgers are re-replicated. Applies only if the cluster has no stored value yet (see `hulse shell lostbookierecoverydelay`).";
+    "auditorPeriodicBookieCheckInterval" auditor_periodic_bookie_check_interval: Interval = "86400", "s", "Interval between the auditor's checks of which bookies the ledgers refer to. With 0, the check runs only when a bookie is lost.";
+    "auditorPeriodicCheckInterval" auditor_periodic_check_interval: Interval = "604800", "s", "Interval between the auditor's checks that the first and last entries of all ledgers are on the expected bookies. 0 disables them.";
+    "auditorPeriodicPlacementPolicyCheckInterval" auditor_placement_check_interval: Interval = "0", "s", "Interval between the auditor's searches for closed ledgers whose replica placement violates ensemblePlacementPolicy. 0 disables them.";
+    "repairedPlacementPolicyNotAdheringBookieEnabled" repairs_placement: bool = "false", "", "Move the replicas of ledgers that the auditor finds in violation of ensemblePlacementPolicy.";
+    "auditorReplicasCheckInterval" auditor_replicas_check_interval: Interval = "0", "s", "Interval between the auditor's checks, based on the bookies' entry lists, that every entry of a closed ledger has all its replicas. Missing replicas are reported. 0 disables the checks.";
+    "ensemblePlacementPolicy" placement_policy: PolicyClass = "org.apache.bookkeeper.client.RackawareEnsemblePlacementPolicy", "class", "Policy by which auto-recovery places replicas. RackawareEnsemblePlacementPolicy, RegionAwareEnsemblePlacementPolicy and ZoneawareEnsemblePlacementPolicy spread them over the locations in the metadata node /bookies; DefaultEnsemblePlacementPolicy uses any bookie.";
+    "minNumRacksPerWriteQuorum" min_racks: AtLeastOne = "2", "racks", "Number of racks over which auto-recovery spreads the replicas of an entry, if possible.";
+    "enforceMinNumRacksPerWriteQuorum" enforces_min_racks: bool = "false", "", "Make auto-recovery copy nothing rather than leave an entry in fewer racks than minNumRacksPerWriteQuorum.";
+    "minNumZonesPerWriteQuorum" min_zones: AtLeastOne = "2", "zones", "Minimum number of zones over which auto-recovery spreads the replicas of an entry with ZoneawareEnsemblePlacementPolicy, if possible.";
+    "desiredNumZonesPerWriteQuorum" desired_zones: AtLeastOne = "3", "zones", "Preferred number of zones over which auto-recovery spreads the replicas of an entry with ZoneawareEnsemblePlacementPolicy.";
+    "enforceStrictZoneawarePlacement" enforces_zones: bool = "true", "", "Make auto-recovery copy nothing rather than leave an entry in fewer zones than minNumZonesPerWriteQuorum.";
+    "openLedgerRereplicationGracePeriod" open_ledger_rereplication_grace_period: u32 = "30000", "ms", "Time that auto-recovery gives the writer of an open ledger to replace a lost bookie before it closes the ledger.";
+    "rereplicationEntryBatchSize" rereplication_entry_batch_size: AtLeastOne = "10", "entries", "Number of entries that auto-recovery copies at once.";
+    "replicationRateByBytes" replication_rate_by_bytes: Interval = "-1", "bytes/s", "Rate limit for the data that auto-recovery copies. 0 or less means no limit.";
+    "rwRereplicateBackoffMs" rw_rereplicate_backoff_ms: AtLeastOne = "5000", "ms", "Initial backoff after auto-recovery fails to replicate a ledger. It doubles with each further failure, up to lockReleaseOfFailedLedgerGracePeriod.";
+    "lockReleaseOfFailedLedgerGracePeriod" lock_release_of_failed_ledger_grace_period: u32 = "300000", "ms", "Maximum backoff after auto-recovery repeatedly fails to replicate a ledger.";
+    "storeSystemTimeAsLedgerUnderreplicatedMarkTime" under_replicated_mark_times: bool = "true", "", "Store the creation time in the under-replication marker of a ledger.";
+    "nettyMaxFrameSizeBytes" netty_max_frame_size_bytes: AtLeastOne = "5242880", "bytes", "Maximum size of a request to the bookie, including its length prefix.";
+    "maxBatchReadSize" max_batch_read_size: AtLeastOne = "5242880", "bytes", "Maximum size of the response to a batch read. The first entry is returned even if it is larger.";
+    "maxAddsInProgressLimit" max_adds_in_progress_limit: u32 = "0", "adds", "Number of adds waiting for their commit at which the bookie stops reading from all connections. With 0, only the memory limit applies.";
+    "maxReadsInProgressLimit" max_reads_in_progress_limit: u32 = "0", "reads", "Number of reads in progress at which the bookie stops reading from all connections. With 0, only the memory limit applies.";
+    "maxPendingAddRequestsPerThread" max_pending_adds_per_thread: u32 = "10000", "adds", "Maximum number of pending adds per I/O thread. Further adds fail with a too-many-requests error. 0 means no limit.";
+    "maxPendingReadRequestsPerThread" max_pending_reads_per_thread: u32 = "10000", "reads", "Maximum number of reads waiting for the disk, per thread. Further reads fail with a too-many-requests error. 0 means no limit.";
+    "serverNumIOThreads" server_num_io_threads: u32 = "0", "threads", "Number of I/O threads that serve the bookie's connections. 0 means one per core (BookKeeper uses two per core).";
+    "numReadWorkerThreads" num_read_worker_threads: AtLeastOne = "8", "threads", "Number of threads for the bookie's disk reads.";
+    "numHighPriorityWorkerThreads" num_high_priority_worker_threads: AtLeastOne = "8", "threads", "Number of threads for the disk reads of fencing, ledger recovery and other high-priority requests.";
+    "tlsProviderFactoryClass" tls_provider_factory_class: String = "", "class", "Set to org.apache.bookkeeper.tls.TLSContextFactory to let clients upgrade their bookie connections to TLS. If empty, TLS is disabled.";
+    "tlsKeyStoreType" tls_key_store_type: String = "JKS", "type", "Format of the bookie's TLS key, certificate and trust store files. Only PEM is supported.";
+    "tlsCertificatePath" tls_certificate_path: String = "", "file", "PEM file with the bookie's TLS certificate, followed by its intermediate CA certificates.";
+    "tlsKeyStore" tls_key_store: String = "", "file", "PEM file with the bookie's unencrypted TLS private key.";
+    "tlsTrustStore" tls_trust_store: String = "", "file", "PEM file with the CA certificates that verify the TLS certificates of the bookie's clients.";
+    "clientTrustStore" client_trust_store: String = "", "file", "PEM file with the CA certificates that verify other bookies. Auto-recovery and the admin API connect to them over TLS if tlsProviderFactoryClass is set. If empty, tlsTrustStore is used.";
+    "clientKeyStore" client_key_store: String = "", "file", "File with the TLS private key for connections to other bookies that require a client certificate. If empty, tlsKeyStore is used.";
+    "tlsClientAuthentication" tls_client_authentication: bool = "false", "", "Reject clients that have no certificate issued by a CA in tlsTrustStore (mTLS).";
+    "onlySecureClientsAllowed" only_secure_clients: Switch = "", "", "Reject clients that do not upgrade their connection to TLS. If empty, the value of tlsClientAuthentication is used. Not in BookKeeper.";
+    "tlsEnabledProtocols" tls_protocols: String = "", "", "Comma-separated TLS versions that the bookie port accepts: TLSv1.3, TLSv1.2. If empty, both are accepted.";
+    "tlsEnabledCipherSuites" tls_ciphers: String = "", "", "Comma-separated TLS cipher suites that the bookie port accepts. If empty, all without known weaknesses are accepted.";
+    "tlsCertFilesRefreshDurationSeconds" tls_refresh_seconds: u32 = "0", "s", "Interval between checks for changes to the bookie's TLS certificate and key files. 0 disables reloading.";
+    "statsProviderClass" stats_provider_class: String = "", "class", "Set to org.apache.bookkeeper.stats.prometheus.PrometheusMetricsProvider to serve Prometheus metrics on a separate port. With httpServerEnabled, metrics are served on the admin port instead.";
+    "prometheusStatsHttpEnable" prometheus_stats_http_enable: bool = "true", "", "Open the separate Prometheus metrics port that statsProviderClass asks for. If false, that port stays closed.";
+    "prometheusStatsHttpAddress" prometheus_stats_http_address: Host = "0.0.0.0", "address", "Address on which the separate Prometheus metrics port listens.";
+    "prometheusStatsHttpPort" prometheus_stats_http_port: u16 = "8000", "port", "Number of the separate Prometheus metrics port (see statsProviderClass).";
 }
 
 #[cfg(test)]

@@ -1,21 +1,22 @@
-//! Why a broker or a proxy does not act on a key of the original.
+//! The reasons why a broker or proxy ignores some of Pulsar's keys.
 
-/// Parts of names, in lower case, and the reason for all keys that have one of them. The first that fits counts.
+/// Lower-case substrings of key names, each group with the reason for all keys that contain one of them. The first
+/// match wins.
 const FAMILIES: &[(&[&str], &str)] = &[
-    (&["offload", "filesystem"], "there is no tiered storage: ledgers stay on their bookies"),
+    (&["offload", "filesystem"], "Hulse has no tiered storage: ledgers stay on their bookies"),
     (
         &["loadbalance", "loadmanager", "shedding", "bundlesplit", "minunload", "maxunload"],
-        "there is no load balancing: a bundle belongs to the broker that is asked for it first",
+        "there is no load balancing in Hulse: a bundle is owned by the first broker that is asked for it",
     ),
     (
         &["replicat", "clustermigration", "synceventtopic"],
-        "there is no geo-replication: clusters do not exchange messages",
+        "Hulse has no geo-replication: clusters do not exchange messages",
     ),
-    (&["functionsworker", "functionworker"], "there are no functions or connectors"),
-    (&["packages"], "packages lie in ledgers on the bookies of the cluster"),
-    (&["sasl", "kinit", "athenz"], "clients prove who they are by token, password, certificate or OpenID Connect"),
-    (&["haproxy", "xforwarded"], "the address of a client is that of its connection"),
-    (&["brokerentrymetadatainterceptors"], "every entry has the broker's timestamp and an index"),
+    (&["functionsworker", "functionworker"], "Hulse has no Pulsar Functions or connectors"),
+    (&["packages"], "packages are always stored in ledgers on the cluster's bookies"),
+    (&["sasl", "kinit", "athenz"], "SASL (Kerberos) and Athenz authentication are not supported; clients authenticate with a JWT, a password, mTLS or OpenID Connect"),
+    (&["haproxy", "xforwarded"], "the PROXY protocol and X-Forwarded-For are not supported: a client's address is always the peer address of its connection"),
+    (&["brokerentrymetadatainterceptors"], "the broker always adds its timestamp and an index to every entry"),
     (
         &[
             "classname",
@@ -26,23 +27,23 @@ const FAMILIES: &[(&[&str], &str)] = &[
             "narextraction",
             "extension",
         ],
-        "it is about Java classes, and none are loaded",
+        "the key configures Java classes or plugins, which Hulse cannot load",
     ),
-    (&["thread", "busywait"], "there are no pools of threads: numIOThreads says how many do all the work"),
+    (&["thread", "busywait"], "Hulse has no separate thread pools: numIOThreads sets the number of threads that do all the work"),
     (
         &["managedledgercache", "forcaching", "publishbuffer", "readsinflight", "memorylimit"],
-        "caches and buffers share one budget: --memory-limit",
+        "all caches and buffers share one memory budget, which is set with --memory-limit",
     ),
     (
         &["transactionbuffersnapshot", "segmentedsnapshot"],
-        "what became of transactions is read from a topic's log, not from snapshots",
+        "the transaction buffer is recovered from the topic's log, not from snapshots",
     ),
-    (&["batchedwrite"], "each record of a transaction is an entry; bookies write many entries at once"),
-    (&["unackedranges"], "all acknowledgements of a subscription are stored, however many gaps they have"),
-    (&["allocator", "netty", "jvm", "onoom", "zerocopy"], "it tunes the Java virtual machine, its buffers or Netty"),
+    (&["batchedwrite"], "each transaction log record is written as its own entry; bookies batch entries when they write"),
+    (&["unackedranges"], "all acknowledgements of a subscription are stored, with no limit on the number of unacknowledged ranges"),
+    (&["allocator", "netty", "jvm", "onoom", "zerocopy"], "the key tunes the JVM, its buffers or Netty, which Hulse does not use"),
 ];
 
-/// `None`: no more can be said than that nothing acts on it.
+/// Returns the reason why `key` has no effect, or `None` if no specific reason is known.
 pub(crate) fn why(key: &str) -> Option<&'static str> {
     let name = key.to_lowercase();
     FAMILIES.iter().find(|(parts, _)| parts.iter().any(|part| name.contains(part))).map(|(_, why)| *why)

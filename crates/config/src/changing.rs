@@ -1,9 +1,10 @@
-//! Keys whose values may change while a broker runs. The original has all of them among its own.
+//! Dynamic configuration: keys whose values can change while a broker runs. All of them are dynamic in Pulsar too.
 
 use broker::Changes;
 
 use super::{ConfigError, Serving, Source, Values};
 
+/// The keys that `hulse admin brokers update-dynamic-config` can change without a restart.
 pub const CHANGING: &[&str] = &[
     "allowAutoSubscriptionCreation",
     "allowAutoTopicCreation",
@@ -47,12 +48,12 @@ pub const CHANGING: &[&str] = &[
 ];
 
 impl Serving {
-    /// The same keys with some other values.
+    /// Returns a copy of these settings with `changes` applied.
     pub fn changed(&self, changes: &Changes) -> Result<Serving, ConfigError> {
         let mut values = Values::default();
         for (key, text) in changes {
             let text = match default_of(key) {
-                // To the original everything is false that is not true.
+                // Pulsar treats every value other than `true` as false.
                 "true" | "false" => &text.eq_ignore_ascii_case("true").to_string(),
                 _ => text,
             };
@@ -64,7 +65,7 @@ impl Serving {
     }
 }
 
-/// The default of a key, which tells its type.
+/// Returns the default of a key, from which the caller infers whether the key is a boolean.
 fn default_of(key: &str) -> &'static str {
     Serving::rows().iter().find(|row| row[0] == key).map_or("", |row| row[1])
 }

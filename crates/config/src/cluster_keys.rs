@@ -1,11 +1,11 @@
-//! The keys that only `hulse broker` acts on: the cluster's metadata, and its bookies.
+//! The keys that only `hulse broker` uses: the cluster's metadata store and the BookKeeper client.
 
 use bookkeeper_proto::DigestType;
 
 use super::bookie_keys::Share;
 use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, keys};
 
-/// How entries are protected.
+/// The digest type that protects entries against corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest(pub DigestType);
 
@@ -23,7 +23,7 @@ impl Parse for Digest {
     }
 }
 
-/// Names, separated by commas.
+/// A comma-separated list of names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names(pub Vec<String>);
 
@@ -36,49 +36,49 @@ impl Parse for Names {
 }
 
 keys! {
-    /// The other keys that `hulse broker` acts on.
+    /// The keys that `hulse broker` uses and does not share with `hulse standalone`.
     Cluster;
-    "clusterName" cluster_name: String = "", "", "the cluster this broker belongs to, as `hulse initialize-cluster-metadata` was told; has to be set";
-    "metadataStoreUrl" metadata_store_url: String = "", "url", "where the cluster's metadata are: zk:host:2181,host:2181, etcd:http://host:2379 or etcd:https://host:2379; has to be set";
-    "zookeeperServers" zookeeper_servers: String = "", "host:port,…", "older form of the same";
-    "configurationMetadataStoreUrl" configuration_metadata_store_url: String = "", "url", "where tenants, namespaces and clusters are, if several clusters share them; empty: as metadataStoreUrl";
-    "configurationStoreServers" configuration_store_servers: String = "", "host:port,…", "older form of the same";
-    "metadataStoreSessionTimeoutMillis" metadata_store_session_timeout_ms: AtLeastOne = "30000", "ms", "without a word of this broker for so long, its topics go to others; servers round it into bounds of their own";
-    "metadataStoreOperationTimeoutSeconds" metadata_store_operation_timeout_seconds: AtLeastOne = "30", "s", "how long one read or write of metadata may take";
-    "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "certificates and login for the metadata store: YAML for etcd, the properties of its client for ZooKeeper";
-    "configurationStoreConfigPath" configuration_store_config_path: String = "", "file", "the same for a configuration store at another address";
-    "zkEnableSecurity" zk_enable_security: bool = "false", "", "new nodes of ZooKeeper are only for those who log in as this process does";
-    "jute.maxbuffer" max_packet_bytes: AtLeastOne = "10485760", "bytes", "that a request to ZooKeeper may have, with the value that it writes; the servers have a limit of the same name, by default of 1048575";
-    "bookkeeperMetadataServiceUri" bookkeeper_metadata_service_uri: String = "", "uri", "where the bookies register, if elsewhere: zk+hierarchical://host:2181/ledgers or metadata-store: with a url; empty: in metadataStoreUrl";
-    "bindAddress" bind_address: BindAddress = "0.0.0.0", "address", "where to listen";
-    "advertisedAddress" advertised_address: Host = "", "host", "host that clients and other brokers are told; empty: the name of this machine, or the address it is bound to";
-    "transactionCoordinatorEnabled" transactions: bool = "false", "", "clients may produce and acknowledge in transactions; to be the same on all brokers";
-    "webSocketServiceEnabled" web_sockets: bool = "false", "", "producers, consumers and readers over WebSockets, below /ws of the HTTP port";
-    "managedLedgerDefaultEnsembleSize" ensemble_size: AtLeastOne = "2", "bookies", "that the entries of a ledger are spread over";
-    "managedLedgerDefaultWriteQuorum" write_quorum: AtLeastOne = "2", "bookies", "that get each entry; up to the ensemble size";
-    "managedLedgerDefaultAckQuorum" ack_quorum: AtLeastOne = "2", "bookies", "that must have an entry before its producer gets a receipt; up to the write quorum";
-    "managedLedgerDigestType" digest_type: Digest = "CRC32C", "", "how entries are protected: CRC32C, CRC32, MAC or DUMMY (not at all)";
-    "managedLedgerPassword" password: String = "", "", "of all ledgers; ledgers with another one cannot be read";
-    "bookkeeperClientTimeoutInSeconds" bookkeeper_timeout_seconds: AtLeastOne = "30", "s", "how long a bookie may take to answer";
-    "bookkeeperClientSpeculativeReadTimeoutInMillis" speculative_read_timeout_ms: u32 = "0", "ms", "a reader asks another bookie, too, when one has not answered for so long; 0: never";
-    "bookkeeper_maxSpeculativeReadTimeout" max_speculative_read_timeout_ms: Optional = "", "ms", "the longest wait for each further bookie; empty: as for the first";
-    "bookkeeper_speculativeReadTimeoutBackoffMultiplier" speculative_read_growth: f64 = "2.0", "times", "as long as for the one before is each further bookie waited for, up to that";
-    "bookkeeperEnableStickyReads" sticky_reads: bool = "true", "", "a ledger is read from one of its bookies as long as that one answers";
-    "bookkeeper_delayEnsembleChange" delays_ensemble_changes: bool = "false", "", "a bookie that fails is replaced only when a message finds no ack quorum without it, not at once";
-    "bookkeeperExplicitLacIntervalInMills" explicit_lac_interval_ms: u32 = "0", "ms", "how often other readers of a topic's ledgers are told of the last message while no other follows, at most once a second; 0: never";
-    "bookkeeperNumberOfChannelsPerBookie" channels_per_bookie: AtLeastOne = "16", "connections", "to each bookie; a ledger uses one of them";
-    "bookkeeperUseV2WireProtocol" use_v2_protocol: bool = "true", "", "the leaner form of the bookies' protocol";
-    "bookkeeperClientRackawarePolicyEnabled" is_rack_aware: bool = "true", "", "the bookies of an entry are in different racks, as far as operators have said where they are";
-    "bookkeeperClientRegionawarePolicyEnabled" is_region_aware: bool = "false", "", "and in different regions";
-    "bookkeeperClientMinNumRacksPerWriteQuorum" min_racks: AtLeastOne = "2", "racks", "that the bookies of an entry are in, if possible";
-    "bookkeeperClientEnforceMinNumRacksPerWriteQuorum" enforces_min_racks: bool = "false", "", "rather write nothing than write to fewer racks";
-    "bookkeeperClientIsolationGroups" groups: Names = "", "names", "of groups of bookies: ledgers lie on these only; empty: on any";
-    "bookkeeperClientSecondaryIsolationGroups" secondary_groups: Names = "", "names", "of groups that help out when those have too few bookies";
-    "bookkeeperClientHealthCheckEnabled" avoids_failing_bookies: bool = "true", "", "a bookie that fails often gets no new entries for a time";
-    "bookkeeperClientHealthCheckErrorThresholdPerInterval" failures_per_interval: AtLeastOne = "5", "failures", "within the next that are too many";
-    "bookkeeperClientHealthCheckIntervalSeconds" failures_interval_seconds: AtLeastOne = "60", "s", "how long failures are counted together";
-    "bookkeeperClientHealthCheckQuarantineTimeInSeconds" quarantine_seconds: AtLeastOne = "1800", "s", "how long such a bookie is avoided";
-    "bookkeeperClientQuarantineRatio" quarantine_ratio: Share = "1.0", "share", "how probable that is, so that not all brokers leave a bookie at once";
+    "clusterName" cluster_name: String = "", "", "Name of the cluster that this broker belongs to, as given to `hulse initialize-cluster-metadata`. Required.";
+    "metadataStoreUrl" metadata_store_url: String = "", "url", "URL of the cluster's metadata store: zk:host:2181,host:2181, etcd:http://host:2379 or etcd:https://host:2379. Required.";
+    "zookeeperServers" zookeeper_servers: String = "", "host:port,…", "ZooKeeper servers that hold the cluster's metadata. Legacy form of metadataStoreUrl.";
+    "configurationMetadataStoreUrl" configuration_metadata_store_url: String = "", "url", "URL of the configuration store, which holds tenants, namespaces and clusters if several clusters share them. If empty, metadataStoreUrl is used.";
+    "configurationStoreServers" configuration_store_servers: String = "", "host:port,…", "ZooKeeper servers of the configuration store. Legacy form of configurationMetadataStoreUrl.";
+    "metadataStoreSessionTimeoutMillis" metadata_store_session_timeout_ms: AtLeastOne = "30000", "ms", "Metadata session timeout. If the metadata store has no contact with this broker for this long, its topics move to other brokers. The store's servers clamp the value to their own bounds.";
+    "metadataStoreOperationTimeoutSeconds" metadata_store_operation_timeout_seconds: AtLeastOne = "30", "s", "Timeout for one read from or write to the metadata store.";
+    "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "File with the TLS certificates and credentials for the metadata store: YAML for etcd, client properties for ZooKeeper.";
+    "configurationStoreConfigPath" configuration_store_config_path: String = "", "file", "File with the TLS certificates and credentials for a configuration store at a separate address, in the same format as metadataStoreConfigPath.";
+    "zkEnableSecurity" zk_enable_security: bool = "false", "", "Create ZooKeeper nodes with an ACL that admits only clients authenticated with the same identity as this process.";
+    "jute.maxbuffer" max_packet_bytes: AtLeastOne = "10485760", "bytes", "Maximum size of a request to ZooKeeper, including the value that it writes. ZooKeeper servers have their own limit of the same name, 1048575 by default.";
+    "bookkeeperMetadataServiceUri" bookkeeper_metadata_service_uri: String = "", "uri", "URI of the metadata store in which the bookies register: zk+hierarchical://host:2181/ledgers, or metadata-store: followed by a URL. If empty, metadataStoreUrl is used.";
+    "bindAddress" bind_address: BindAddress = "0.0.0.0", "address", "Address on which the broker listens.";
+    "advertisedAddress" advertised_address: Host = "", "host", "Host name or IP address that the broker advertises to clients and other brokers. If empty, this machine's host name or the bind address is used.";
+    "transactionCoordinatorEnabled" transactions: bool = "false", "", "Allow clients to produce and acknowledge messages in transactions. Must be the same on all brokers.";
+    "webSocketServiceEnabled" web_sockets: bool = "false", "", "Serve producers, consumers and readers over WebSockets, under /ws on the HTTP port.";
+    "managedLedgerDefaultEnsembleSize" ensemble_size: AtLeastOne = "2", "bookies", "Default ensemble size: the number of bookies over which the entries of a ledger are spread.";
+    "managedLedgerDefaultWriteQuorum" write_quorum: AtLeastOne = "2", "bookies", "Default write quorum: the number of bookies to which each entry is written. At most the ensemble size.";
+    "managedLedgerDefaultAckQuorum" ack_quorum: AtLeastOne = "2", "bookies", "Default ack quorum: the number of bookies that must store an entry before its producer gets a receipt. At most the write quorum.";
+    "managedLedgerDigestType" digest_type: Digest = "CRC32C", "", "Checksum that protects entries against corruption: CRC32C, CRC32, MAC or DUMMY (no checksum).";
+    "managedLedgerPassword" password: String = "", "", "Password of all ledgers. Ledgers that were created with a different password cannot be read.";
+    "bookkeeperClientTimeoutInSeconds" bookkeeper_timeout_seconds: AtLeastOne = "30", "s", "Timeout for a request to a bookie.";
+    "bookkeeperClientSpeculativeReadTimeoutInMillis" speculative_read_timeout_ms: u32 = "0", "ms", "Time without a response from a bookie after which a read is also sent to another bookie (speculative read). 0 disables speculative reads.";
+    "bookkeeper_maxSpeculativeReadTimeout" max_speculative_read_timeout_ms: Optional = "", "ms", "Maximum wait before a speculative read is sent to each further bookie. If empty, bookkeeperClientSpeculativeReadTimeoutInMillis is used.";
+    "bookkeeper_speculativeReadTimeoutBackoffMultiplier" speculative_read_growth: f64 = "2.0", "times", "Factor by which the wait grows with each further bookie of a speculative read, up to bookkeeper_maxSpeculativeReadTimeout.";
+    "bookkeeperEnableStickyReads" sticky_reads: bool = "true", "", "Keep reading a ledger from the same bookie for as long as that bookie responds.";
+    "bookkeeper_delayEnsembleChange" delays_ensemble_changes: bool = "false", "", "Delay ensemble changes: replace a failed bookie only when an entry cannot reach its ack quorum without it, instead of immediately.";
+    "bookkeeperExplicitLacIntervalInMills" explicit_lac_interval_ms: u32 = "0", "ms", "Interval at which the broker sends an explicit LAC (last add confirmed), so that other readers of an idle topic's ledgers see its last message. Sent at most once per second. 0 disables it.";
+    "bookkeeperNumberOfChannelsPerBookie" channels_per_bookie: AtLeastOne = "16", "connections", "Number of connections from the broker to each bookie. Each ledger uses one of them.";
+    "bookkeeperUseV2WireProtocol" use_v2_protocol: bool = "true", "", "Use BookKeeper's more compact V2 wire protocol to talk to bookies.";
+    "bookkeeperClientRackawarePolicyEnabled" is_rack_aware: bool = "true", "", "Place the replicas of an entry on bookies in different racks, as far as the bookies have rack assignments.";
+    "bookkeeperClientRegionawarePolicyEnabled" is_region_aware: bool = "false", "", "Place the replicas of an entry on bookies in different regions as well as different racks.";
+    "bookkeeperClientMinNumRacksPerWriteQuorum" min_racks: AtLeastOne = "2", "racks", "Number of racks over which the replicas of an entry are spread, if possible.";
+    "bookkeeperClientEnforceMinNumRacksPerWriteQuorum" enforces_min_racks: bool = "false", "", "Fail writes rather than place an entry in fewer racks than bookkeeperClientMinNumRacksPerWriteQuorum.";
+    "bookkeeperClientIsolationGroups" groups: Names = "", "names", "Comma-separated bookie groups to which ledgers are restricted. If empty, any bookie may be used.";
+    "bookkeeperClientSecondaryIsolationGroups" secondary_groups: Names = "", "names", "Comma-separated bookie groups that are used when bookkeeperClientIsolationGroups has too few bookies.";
+    "bookkeeperClientHealthCheckEnabled" avoids_failing_bookies: bool = "true", "", "Quarantine bookies that fail often. A quarantined bookie gets no new entries for a time.";
+    "bookkeeperClientHealthCheckErrorThresholdPerInterval" failures_per_interval: AtLeastOne = "5", "failures", "Number of failures within bookkeeperClientHealthCheckIntervalSeconds at which a bookie is quarantined.";
+    "bookkeeperClientHealthCheckIntervalSeconds" failures_interval_seconds: AtLeastOne = "60", "s", "Length of the interval in which a bookie's failures are counted towards its quarantine.";
+    "bookkeeperClientHealthCheckQuarantineTimeInSeconds" quarantine_seconds: AtLeastOne = "1800", "s", "Time for which a bookie that fails often stays in quarantine.";
+    "bookkeeperClientQuarantineRatio" quarantine_ratio: Share = "1.0", "share", "Probability that this broker quarantines a failing bookie. A value below 1 keeps all brokers from leaving the bookie at once.";
 }
 
 #[cfg(test)]

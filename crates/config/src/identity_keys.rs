@@ -1,4 +1,4 @@
-//! Keys about who may come in, in `hulse standalone` and `hulse broker` alike.
+//! The authentication keys, shared by `hulse standalone` and `hulse broker`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,49 +12,49 @@ use super::table::{AtLeastOne, keys};
 use super::{ConfigError, Values};
 
 keys! {
-    /// How clients prove who they are.
+    /// The keys that configure how clients authenticate.
     Identity;
-    "authenticationEnabled" is_enabled: bool = "false", "", "clients have to prove who they are, on every port";
-    "authenticationProviders" providers: Names = "", "classes", "ways to do so, by the original's names: org.apache.pulsar.broker.authentication. and AuthenticationProviderToken, AuthenticationProviderBasic, AuthenticationProviderTls or oidc.AuthenticationProviderOpenID; several with commas";
-    "authenticationRefreshCheckSeconds" renewal_seconds: AtLeastOne = "60", "s", "so long before its token ends, a client is asked for a new one";
-    "anonymousUserRole" anonymous_role: String = "", "role", "of clients without credentials; empty: they are refused";
-    "authenticateMetricsEndpoint" guards_metrics: bool = "false", "", "whoever reads /metrics has to prove who he is, too";
-    "proxyRoles" proxy_roles: Names = "", "roles", "of proxies, which say for whom they ask";
-    "authenticateOriginalAuthData" original_proves_itself: bool = "false", "", "proxies have to pass on the credentials of those";
-    "tokenSecretKey" token_secret_key: String = "", "key", "that tokens are signed with: file:///path, data:;base64,… or base64 text";
-    "tokenPublicKey" token_public_key: String = "", "key", "the same for tokens that are signed with a private key; DER or PEM";
-    "tokenPublicAlg" token_public_algorithm: String = "", "", "RS256, ES256, …; empty: as the key says";
-    "tokenAuthClaim" token_role_claim: String = "sub", "claim", "of a token that names the role; of a list the first counts";
-    "tokenAudienceClaim" token_audience_claim: String = "", "claim", "of a token that says for whom it is; empty: it is not looked at";
-    "tokenAudience" token_audience: String = "", "", "what has to be in there";
-    "tokenAllowedClockSkewSeconds" token_clock_skew_seconds: u32 = "0", "s", "that clocks of those who make tokens may be wrong";
-    "basicAuthConf" users: String = "", "file", "users with passwords, as `htpasswd -m` or `htpasswd -d` writes them; or data:;base64,…";
-    "openIDAllowedTokenIssuers" issuers: Names = "", "urls", "of OpenID Connect whose tokens are taken, each as in the token's `iss`; their keys are fetched";
-    "openIDAllowedAudiences" issuer_audiences: Names = "", "", "for one of which such a token has to be";
-    "openIDRoleClaim" issuer_role_claim: String = "sub", "claim", "of such a token that names the role; of a list the first counts";
-    "openIDAcceptedTimeLeewaySeconds" issuer_clock_skew_seconds: u32 = "0", "s", "that the issuers' clocks may be wrong";
-    "openIDTokenIssuerTrustCertsFilePath" issuer_authorities: String = "", "file", "authorities of the issuers' certificates, in PEM; empty: those of the system";
-    "openIDRequireIssuersUseHttps" issuers_use_https: bool = "true", "", "issuers are asked over https only";
-    "openIDHttpConnectionTimeoutMillis" issuer_connect_ms: AtLeastOne = "10000", "ms", "that an issuer may take to be reached, together with the next";
-    "openIDHttpReadTimeoutMillis" issuer_answer_ms: AtLeastOne = "10000", "ms", "and to answer";
-    "openIDCacheRefreshAfterWriteSeconds" issuer_keys_refresh_seconds: AtLeastOne = "64800", "s", "after which an issuer's keys are fetched again";
-    "openIDCacheExpirationSeconds" issuer_keys_expiry_seconds: AtLeastOne = "86400", "s", "after which the old ones are worth nothing, also when there are no others";
-    "openIDKeyIdCacheMissRefreshSeconds" issuer_unknown_key_seconds: AtLeastOne = "300", "s", "how often an issuer is asked at most because of keys that are not known";
-    "brokerClientAuthenticationPlugin" own_plugin: String = "", "class", "how this broker proves to others of its cluster who it is: org.apache.pulsar.client.impl.auth.AuthenticationToken, AuthenticationBasic or AuthenticationOAuth2";
-    "brokerClientAuthenticationParameters" own_parameters: String = "", "", "what belongs to that, such as token:… or file:///path";
+    "authenticationEnabled" is_enabled: bool = "false", "", "Require clients to authenticate on every port.";
+    "authenticationProviders" providers: Names = "", "classes", "Comma-separated authentication providers, by Pulsar's class names: org.apache.pulsar.broker.authentication. followed by AuthenticationProviderToken (JWT), AuthenticationProviderBasic (password), AuthenticationProviderTls (mTLS) or oidc.AuthenticationProviderOpenID (OpenID Connect).";
+    "authenticationRefreshCheckSeconds" renewal_seconds: AtLeastOne = "60", "s", "How long before a client's token expires the client is asked for a new one.";
+    "anonymousUserRole" anonymous_role: String = "", "role", "Role given to clients that present no credentials. If empty, such clients are rejected.";
+    "authenticateMetricsEndpoint" guards_metrics: bool = "false", "", "Require authentication for /metrics as well.";
+    "proxyRoles" proxy_roles: Names = "", "roles", "Comma-separated roles of proxies. A client with such a role names the original principal on whose behalf it acts.";
+    "authenticateOriginalAuthData" original_proves_itself: bool = "false", "", "Require proxies to forward the original client's credentials, and authenticate those too.";
+    "tokenSecretKey" token_secret_key: String = "", "key", "Secret key that verifies JWTs signed with a symmetric algorithm: file:///path, data:;base64,… or base64 text.";
+    "tokenPublicKey" token_public_key: String = "", "key", "Public key, in DER or PEM, that verifies JWTs signed with a private key: file:///path, data:;base64,… or base64 text.";
+    "tokenPublicAlg" token_public_algorithm: String = "", "", "JWT signature algorithm of tokenPublicKey, such as RS256 or ES256. If empty, it is derived from the key.";
+    "tokenAuthClaim" token_role_claim: String = "sub", "claim", "JWT claim that holds the client's role. If the claim is a list, its first element is used.";
+    "tokenAudienceClaim" token_audience_claim: String = "", "claim", "JWT claim that holds the token's audience. If empty, the audience is not checked.";
+    "tokenAudience" token_audience: String = "", "", "Audience that a JWT must list in the claim named by tokenAudienceClaim.";
+    "tokenAllowedClockSkewSeconds" token_clock_skew_seconds: u32 = "0", "s", "Clock skew that is tolerated when the validity period of a JWT is checked.";
+    "basicAuthConf" users: String = "", "file", "File with the users and password hashes for basic authentication, as written by `htpasswd -m` or `htpasswd -d`. The content can also be given as data:;base64,… text.";
+    "openIDAllowedTokenIssuers" issuers: Names = "", "urls", "Comma-separated OpenID Connect issuers whose tokens are accepted, each written as in the token's `iss` claim. Signing keys are fetched from the issuer.";
+    "openIDAllowedAudiences" issuer_audiences: Names = "", "", "Comma-separated audiences, at least one of which an OpenID Connect token must list.";
+    "openIDRoleClaim" issuer_role_claim: String = "sub", "claim", "Claim of an OpenID Connect token that holds the client's role. If the claim is a list, its first element is used.";
+    "openIDAcceptedTimeLeewaySeconds" issuer_clock_skew_seconds: u32 = "0", "s", "Clock skew that is tolerated when the validity period of an OpenID Connect token is checked.";
+    "openIDTokenIssuerTrustCertsFilePath" issuer_authorities: String = "", "file", "PEM file with the CA certificates that verify the TLS certificates of OpenID Connect issuers. If empty, the system's CA certificates are used.";
+    "openIDRequireIssuersUseHttps" issuers_use_https: bool = "true", "", "Contact OpenID Connect issuers over HTTPS only.";
+    "openIDHttpConnectionTimeoutMillis" issuer_connect_ms: AtLeastOne = "10000", "ms", "Time allowed for connecting to an OpenID Connect issuer. It is added to openIDHttpReadTimeoutMillis to give the timeout of the whole request.";
+    "openIDHttpReadTimeoutMillis" issuer_answer_ms: AtLeastOne = "10000", "ms", "Time allowed for the response of an OpenID Connect issuer. It is added to openIDHttpConnectionTimeoutMillis to give the timeout of the whole request.";
+    "openIDCacheRefreshAfterWriteSeconds" issuer_keys_refresh_seconds: AtLeastOne = "64800", "s", "Age at which the cached signing keys of an OpenID Connect issuer are fetched again.";
+    "openIDCacheExpirationSeconds" issuer_keys_expiry_seconds: AtLeastOne = "86400", "s", "Age at which the cached signing keys of an OpenID Connect issuer expire, even if no new keys could be fetched.";
+    "openIDKeyIdCacheMissRefreshSeconds" issuer_unknown_key_seconds: AtLeastOne = "300", "s", "Minimum interval between requests to an OpenID Connect issuer that are caused by tokens with an unknown key id.";
+    "brokerClientAuthenticationPlugin" own_plugin: String = "", "class", "Plugin with which this process authenticates to the brokers of its cluster: org.apache.pulsar.client.impl.auth.AuthenticationToken, AuthenticationBasic or AuthenticationOAuth2.";
+    "brokerClientAuthenticationParameters" own_parameters: String = "", "", "Parameters of brokerClientAuthenticationPlugin, such as token:… or file:///path.";
 }
 
-/// Who may come in.
+/// The authentication configuration of a broker or proxy.
 pub struct Guard {
     pub keys: Identity,
-    /// Rights are asked for, so that it matters for whom a proxy asks.
+    /// Whether authorization is enabled, in which case it matters on whose behalf a proxy acts.
     is_authorization_on: bool,
 }
 
-/// What both doors ask of those who come. `None`: nothing.
+/// The authentication settings of the Pulsar listener and of the HTTP listener. `None` if authentication is disabled.
 pub type Doorkeepers = Option<(pulsar_listener::Authentication, admin::Authentication)>;
 
-/// Why a broker could not show others who it is.
+/// The reason why the credentials with which a broker authenticates to other brokers cannot be loaded.
 #[derive(Debug, Error)]
 pub enum OwnCredentialsError {
     #[error("brokerClientAuthenticationPlugin and brokerClientAuthenticationParameters")]
@@ -62,6 +62,7 @@ pub enum OwnCredentialsError {
 }
 
 impl Guard {
+    /// Parses the authentication keys. No key or password file is read yet.
     pub fn parse(values: &Values) -> Result<Guard, ConfigError> {
         let keys = Identity::parse(values)?;
         let is_authorization_on =
@@ -69,7 +70,8 @@ impl Guard {
         Ok(Guard { keys, is_authorization_on })
     }
 
-    /// What this broker shows to others. Where nobody is asked, what was left in a file is no obstacle.
+    /// Returns the credentials that this process presents to other brokers. If authentication is disabled, leftover
+    /// plugin settings are ignored.
     pub fn own_credentials(&self) -> Result<Credentials, OwnCredentialsError> {
         if !self.keys.is_enabled {
             return Ok(Credentials::default());
@@ -77,7 +79,8 @@ impl Guard {
         Ok(Credentials::from_plugin(&self.keys.own_plugin, &self.keys.own_parameters)?)
     }
 
-    /// Reads keys and lists of users. To be called when logging has started.
+    /// Loads signing keys and password files and builds the authenticator for both listeners. Call it after logging has
+    /// started.
     pub fn doorkeepers(&self) -> Result<Doorkeepers, BadSettings> {
         if !self.keys.is_enabled {
             return Ok(None);
@@ -156,7 +159,7 @@ mod tests {
             (
                 vec!["authenticationEnabled=true"],
                 Err(
-                    "authentication is on, but no way to prove who one is: set authenticationProviders, or anonymousUserRole",
+                    "authentication is enabled, but no provider is configured: set authenticationProviders, or anonymousUserRole",
                 ),
             ),
             (

@@ -1,4 +1,5 @@
-//! What clients are served with, by `hulse standalone` and `hulse broker` alike; and the keys of the former alone.
+//! The keys for serving clients that `hulse standalone` and `hulse broker` share, and the keys that only `hulse
+//! standalone` has.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -9,7 +10,7 @@ use broker::door::{BacklogPolicy, SchemaCompatibility};
 use super::authorization::{Provider, Roles};
 use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, Threshold, keys};
 
-/// Bytes of one message.
+/// A message size in bytes, from 1 byte to 1 GiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageBytes(pub u32);
 
@@ -20,7 +21,7 @@ impl Parse for MessageBytes {
     }
 }
 
-/// Names of subscription types, separated by commas.
+/// A comma-separated list of subscription type names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubscriptionTypes(pub Vec<String>);
 
@@ -34,7 +35,7 @@ impl Parse for SubscriptionTypes {
     }
 }
 
-/// What an automatically created topic becomes.
+/// The type of an automatically created topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicKind {
     Partitioned,
@@ -52,7 +53,7 @@ impl Parse for TopicKind {
     }
 }
 
-/// Which topics count as inactive.
+/// The condition under which a topic counts as inactive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InactiveTopicMode {
     NoSubscriptions,
@@ -70,7 +71,7 @@ impl Parse for InactiveTopicMode {
     }
 }
 
-/// What happens while a backlog is over its quota.
+/// The action taken while a backlog exceeds its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaPolicy(pub BacklogPolicy);
 
@@ -86,10 +87,11 @@ impl Parse for QuotaPolicy {
     }
 }
 
-/// Ports beside the usual ones.
+/// The additional ports of `bindAddresses`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bindings(pub Vec<Binding>);
 
+/// One additional port, with the name of the advertised listener that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binding {
     pub listener: String,
@@ -118,11 +120,11 @@ impl Parse for Bindings {
     }
 }
 
-/// Addresses of a broker by name.
+/// The addresses of `advertisedListeners`, by listener name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listeners {
     pub by_name: BTreeMap<String, Listener>,
-    /// The name that was given first.
+    /// The name of the first listener in the list.
     pub first: Option<String>,
 }
 
@@ -144,7 +146,7 @@ impl Parse for Listeners {
                 "https" => &mut listener.broker_https_url,
                 _ => return None,
             };
-            // Two of a kind under one name would hide one another.
+            // A second URL with the same scheme and listener name would hide the first.
             if field.replace(url.to_owned()).is_some() || !is_place {
                 return None;
             }
@@ -154,7 +156,7 @@ impl Parse for Listeners {
     }
 }
 
-/// Gibibytes; up to 0: not set.
+/// A size in GiB. 0 or less means that it is not set.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Gibibytes(pub f64);
 
@@ -165,7 +167,7 @@ impl Parse for Gibibytes {
     }
 }
 
-/// What a new version of a schema must be able to read, or be read by.
+/// The compatibility that a new schema version must have with earlier versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SchemaStrategy(pub SchemaCompatibility);
 
@@ -178,151 +180,151 @@ impl Parse for SchemaStrategy {
 }
 
 keys! {
-    /// Every key about serving clients that both processes act on.
+    /// The keys for serving clients that both `hulse standalone` and `hulse broker` use.
     Serving;
-    "brokerServicePort" broker_service_port: u16 = "6650", "port", "binary protocol; 0 takes a free port";
-    "webServicePort" web_service_port: u16 = "8080", "port", "admin REST, health and metrics over HTTP; 0 takes a free port";
-    "advertisedListeners" advertised_listeners: Listeners = "", "name:url,…", "further addresses that clients may ask for by name, as external:pulsar://pulsar.example.com:6650; the first is also told to those that ask for none";
-    "bindAddresses" bind_addresses: Bindings = "", "name:url,…", "further ports, as external:pulsar://0.0.0.0:16650; clients of the binary protocol there are told the advertised listener of that name. Limits of connections count for each name";
-    "internalListenerName" internal_listener_name: String = "", "name", "the one of them that is told to those; empty: the first";
-    "numIOThreads" num_io_threads: u32 = "0", "threads", "shards that own topics and connections; 0: one per core";
-    "maxMessageSize" max_message_size: MessageBytes = "5242880", "bytes", "largest message, metadata included";
-    "keepAliveIntervalSeconds" keep_alive_interval_seconds: AtLeastOne = "30", "s", "how often each side checks that the other is alive";
-    "brokerMaxConnections" broker_max_connections: u32 = "0", "connections", "limit over all clients; 0: none";
-    "brokerMaxConnectionsPerIp" broker_max_connections_per_ip: u32 = "0", "connections", "limit for one address; 0: none";
-    "maxPendingPublishRequestsPerConnection" max_pending_publish_requests: AtLeastOne = "1000", "publishes", "a connection with more in flight is not read until half are done";
-    "maxConcurrentNonPersistentMessagePerConnection" max_concurrent_non_persistent_messages: u32 = "1000", "messages", "a connection with more messages to non-persistent topics in flight has further ones dropped";
-    "connectionLivenessCheckTimeoutMillis" connection_liveness_check_timeout_ms: u32 = "5000", "ms", "how long a connection may take to say that it is there when another wants the name of its producer; 0: it is not asked";
-    "maxConcurrentLookupRequest" max_concurrent_lookup_request: AtLeastOne = "50000", "requests", "more lookups at once are answered TooManyRequests";
-    "maxConcurrentTopicLoadRequest" max_concurrent_topic_load_request: AtLeastOne = "5000", "topics", "so many are opened at once, shared out among the threads; others wait";
-    "enableBrokerSideSubscriptionPatternEvaluation" evaluate_topics_patterns: bool = "true", "", "lists of topics are filtered here, and clients hear at once of new topics that match";
-    "subscriptionPatternMaxLength" subscription_pattern_max_length: u32 = "50", "characters", "longer patterns are left to the client";
-    "allowAutoTopicCreation" allow_auto_topic_creation: bool = "true", "", "topics come into being on first use";
-    "allowAutoTopicCreationType" allow_auto_topic_creation_type: TopicKind = "non-partitioned", "", "what such a topic becomes";
-    "defaultNumPartitions" default_num_partitions: AtLeastOne = "1", "partitions", "of automatically created partitioned topics";
-    "allowAutoSubscriptionCreation" allow_auto_subscription_creation: bool = "true", "", "subscriptions come into being on first use";
-    "brokerDeleteInactiveTopicsEnabled" delete_inactive_topics: bool = "true", "", "topics that nobody uses and nothing has to be retained of are deleted";
-    "brokerDeleteInactiveTopicsFrequencySeconds" delete_inactive_topics_frequency_seconds: AtLeastOne = "60", "s", "how often they are looked for";
-    "brokerDeleteInactiveTopicsMode" delete_inactive_topics_mode: InactiveTopicMode = "delete_when_no_subscriptions", "", "what must not be left besides connections: any subscription, or (delete_when_subscriptions_caught_up) any with a backlog";
-    "brokerDeleteInactiveTopicsMaxInactiveDurationSeconds" delete_inactive_topics_after_seconds: Optional = "", "s", "how long a topic has to be inactive; empty: as long as the interval of looking";
-    "defaultNumberOfNamespaceBundles" default_number_of_namespace_bundles: AtLeastOne = "4", "bundles", "of a namespace whose creator says nothing";
-    "maxTenants" max_tenants: u32 = "0", "tenants", "more are not created; 0: no limit";
-    "maxNamespacesPerTenant" max_namespaces_per_tenant: u32 = "0", "namespaces", "more are not created; 0: no limit";
-    "maxTopicsPerNamespace" max_topics_per_namespace: u32 = "0", "topics", "more are not created, partitions counted one by one; 0: no limit; a policy of namespaces, too";
-    "maxNumPartitionsPerPartitionedTopic" max_partitions_per_topic: u32 = "0", "partitions", "more are refused; 0: no limit";
-    "maxPublishRatePerTopicInMessages" max_publish_rate_per_topic_msgs: i64 = "0", "messages/s", "that the producers of a topic may send together; who sends more waits; 0: no limit; a policy of namespaces, too";
-    "maxPublishRatePerTopicInBytes" max_publish_rate_per_topic_bytes: i64 = "0", "bytes/s", "the same in bytes";
-    "brokerPublisherThrottlingMaxMessageRate" max_publish_rate_msgs: i64 = "0", "messages/s", "that all producers may send together; 0: no limit";
-    "brokerPublisherThrottlingMaxByteRate" max_publish_rate_bytes: i64 = "0", "bytes/s", "the same in bytes";
-    "dispatchThrottlingRateInMsg" dispatch_rate_msgs: i64 = "0", "messages/s", "that all consumers are sent together; 0: no limit";
-    "dispatchThrottlingRateInByte" dispatch_rate_bytes: i64 = "0", "bytes/s", "the same in bytes";
-    "dispatchThrottlingRatePerTopicInMsg" dispatch_rate_per_topic_msgs: i64 = "0", "messages/s", "that the consumers of a topic are sent together; 0: no limit; a policy of namespaces, too";
-    "dispatchThrottlingRatePerTopicInByte" dispatch_rate_per_topic_bytes: i64 = "0", "bytes/s", "the same in bytes";
-    "dispatchThrottlingRatePerSubscriptionInMsg" dispatch_rate_per_subscription_msgs: i64 = "0", "messages/s", "that the consumers of a subscription are sent together; 0: no limit; a policy of namespaces, too";
-    "dispatchThrottlingRatePerSubscriptionInByte" dispatch_rate_per_subscription_bytes: i64 = "0", "bytes/s", "the same in bytes";
-    "dispatchThrottlingRateRelativeToPublishRate" dispatch_rate_is_relative: bool = "false", "", "the limits of topics and subscriptions come on top of what is published";
-    "dispatchThrottlingOnBatchMessageEnabled" dispatch_rate_counts_batches: bool = "false", "", "a batch counts as one message for the limits of sending to consumers";
-    "dispatchThrottlingOnNonBacklogConsumerEnabled" dispatch_rate_without_backlog: bool = "true", "", "those limits also hold for subscriptions with fewer than 1000 entries before them";
-    "subscribeThrottlingRatePerConsumer" subscribe_rate: i64 = "0", "attempts", "of one consumer to subscribe to a topic within the next; more are refused; 0: no limit; a policy of namespaces, too";
-    "subscribeRatePeriodPerConsumerInSecond" subscribe_rate_period: AtLeastOne = "30", "s", "how long attempts are counted together";
-    "maxProducersPerTopic" max_producers_per_topic: u32 = "0", "producers", "more are refused; 0: no limit; a policy of namespaces, too";
-    "maxConsumersPerTopic" max_consumers_per_topic: u32 = "0", "consumers", "the same for consumers";
-    "maxConsumersPerSubscription" max_consumers_per_subscription: u32 = "0", "consumers", "the same for one subscription";
-    "maxSubscriptionsPerTopic" max_subscriptions_per_topic: u32 = "0", "subscriptions", "more are refused; 0: no limit; a policy of namespaces, too";
-    "subscriptionTypesEnabled" subscription_types_enabled: SubscriptionTypes = "Exclusive,Shared,Failover,Key_Shared", "", "types that consumers may ask for; a policy of namespaces, too";
-    "failureDomainsEnabled" failure_domains_enabled: bool = "false", "", "namespaces of an anti-affinity group go to different failure domains, not only to different brokers";
-    "enablePackagesManagement" enable_packages_management: bool = "false", "", "packages can be uploaded and downloaded, each within `httpMaxRequestSize`";
-    "forceDeleteTenantAllowed" force_delete_tenant_allowed: bool = "false", "", "a tenant may be deleted together with its namespaces and topics";
-    "forceDeleteNamespaceAllowed" force_delete_namespace_allowed: bool = "false", "", "a namespace may be deleted together with its topics";
-    "backlogQuotaCheckEnabled" is_backlog_quota_check_enabled: bool = "true", "", "backlogs are checked against their quotas now and then; else only when a producer comes";
-    "backlogQuotaCheckIntervalInSeconds" backlog_quota_check_interval_in_seconds: AtLeastOne = "60", "s", "how often that is";
-    "backlogQuotaDefaultLimitBytes" backlog_quota_default_limit_bytes: i64 = "-1", "bytes", "how much the slowest subscription of a topic may leave unacknowledged; -1: no limit; a policy of namespaces, too";
-    "backlogQuotaDefaultLimitGB" backlog_quota_default_limit_gb: Gibibytes = "-1", "GiB", "older form of the same, which counts if it is above 0";
-    "backlogQuotaDefaultLimitSecond" backlog_quota_default_limit_second: i64 = "-1", "s", "how old the first unacknowledged message may be; 0 or -1: no limit; a policy of namespaces, too";
-    "backlogQuotaDefaultRetentionPolicy" backlog_quota_default_retention_policy: QuotaPolicy = "producer_request_hold", "", "what happens beyond that: producers wait, producers fail (producer_exception), or the oldest messages count as acknowledged (consumer_backlog_eviction)";
-    "preciseTimeBasedBacklogQuotaCheck" precise_time_based_backlog_quota_check: bool = "false", "", "the first unacknowledged message is looked up for its age whenever a producer comes; else only at each check";
-    "ttlDurationDefaultInSeconds" ttl_duration_default_in_seconds: u32 = "0", "s", "messages older than this count as acknowledged; 0: none do; a policy of namespaces, too";
-    "messageExpiryCheckIntervalInMinutes" message_expiry_check_interval_in_minutes: AtLeastOne = "5", "min", "how often old messages are looked for";
-    "subscriptionExpirationTimeMinutes" subscription_expiration_time_minutes: u32 = "0", "min", "a subscription that has had no consumer for so long is deleted with its backlog; 0: none is; a policy of namespaces, too";
-    "subscriptionExpiryCheckIntervalInMinutes" subscription_expiry_check_interval_in_minutes: AtLeastOne = "5", "min", "how often such subscriptions are looked for";
-    "brokerDeduplicationEnabled" deduplication_enabled: bool = "false", "", "messages that are stored already are not stored again, but for encrypted batches of which only a part is; a policy of namespaces, too";
-    "brokerDeduplicationEntriesInterval" deduplication_entries_interval: AtLeastOne = "1000", "entries", "what is known of producers is written down after so many; after a crash the entries since then are read again";
-    "brokerDeduplicationSnapshotIntervalSeconds" deduplication_snapshot_interval_seconds: u32 = "120", "s", "and after that time; 0: only so; a policy of namespaces, too";
-    "brokerDeduplicationSnapshotFrequencyInSeconds" deduplication_snapshot_frequency_in_seconds: u32 = "120", "s", "how often that time is looked at; 0: never";
-    "brokerDeduplicationMaxNumberOfProducers" deduplication_max_number_of_producers: AtLeastOne = "10000", "producers", "of a topic that are remembered; those unused for longest are forgotten";
-    "brokerDeduplicationProducerInactivityTimeoutMinutes" deduplication_producer_inactivity_timeout_minutes: AtLeastOne = "360", "min", "how long a producer that has left is remembered";
-    "brokerServiceCompactionThresholdInBytes" compaction_threshold_in_bytes: i64 = "0", "bytes", "a topic is compacted when so much has come since the last time; 0: only when somebody asks for it; a policy of namespaces, too";
-    "brokerServiceCompactionMonitorIntervalInSeconds" compaction_monitor_interval_in_seconds: AtLeastOne = "60", "s", "how often that is looked at";
-    "topicCompactionRetainNullKey" topic_compaction_retain_null_key: bool = "false", "", "compacted topics keep messages without a key";
-    "statsUpdateFrequencyInSecs" stats_update_frequency_in_secs: AtLeastOne = "60", "s", "how long rates are measured over";
-    "exposeTopicLevelMetricsInPrometheus" expose_topic_level_metrics: bool = "true", "", "/metrics has series for each topic and subscription; else one sum for each namespace";
-    "exposeConsumerLevelMetricsInPrometheus" expose_consumer_level_metrics: bool = "false", "", "and for each consumer";
-    "exposeBundlesMetricsInPrometheus" expose_bundles_metrics: bool = "false", "", "series with the load of each bundle";
-    "exposeProducerLevelMetricsInPrometheus" expose_producer_level_metrics: bool = "false", "", "and for each producer";
-    "exposePublisherStats" expose_publisher_stats: bool = "true", "", "statistics of topics show their producers";
-    "topicLevelPoliciesEnabled" topic_level_policies_enabled: bool = "true", "", "topics may have policies of their own, beside those of their namespace";
-    "schemaCompatibilityStrategy" schema_compatibility_strategy: SchemaStrategy = "FULL", "", "what a new version of a schema must fulfil, where the namespace does not say";
-    "isAllowAutoUpdateSchemaEnabled" is_allow_auto_update_schema_enabled: bool = "true", "", "producers may bring new versions of a schema, where the namespace does not say";
-    "encryptionRequireOnProducer" encryption_required: bool = "false", "", "topics take encrypted messages only, whatever their namespace says";
-    "isSchemaValidationEnforced" is_schema_validation_enforced: bool = "false", "", "a topic with a schema takes no producers without one";
-    "maxActiveTransactionsPerCoordinator" max_active_transactions: u32 = "0", "transactions", "that may be open at the same time; 0: no limit";
-    "acknowledgmentAtBatchIndexLevelEnabled" batch_index_acks: bool = "false", "", "remember which messages of a batch were acknowledged";
-    "maxUnackedMessagesPerConsumer" max_unacked_messages_per_consumer: u32 = "50000", "messages", "a shared consumer with more gets none until it acknowledges; 0: no limit";
-    "maxUnackedMessagesPerSubscription" max_unacked_messages_per_subscription: u32 = "200000", "messages", "the same for a shared subscription; 0: no limit";
-    "dispatcherMaxReadBatchSize" dispatcher_max_read_batch_size: AtLeastOne = "100", "entries", "most entries of one read for a subscription";
-    "dispatcherMaxReadSizeBytes" dispatcher_max_read_size_bytes: AtLeastOne = "5242880", "bytes", "most bytes of one read for a subscription";
-    "dispatcherMaxRoundRobinBatchSize" dispatcher_max_round_robin_batch_size: AtLeastOne = "20", "entries", "most entries to one shared consumer before the next has its turn";
-    "delayedDeliveryEnabled" delayed_delivery_enabled: bool = "true", "", "messages with a time are kept from shared and key_shared consumers until then";
-    "delayedDeliveryTickTimeMillis" delayed_delivery_tick_time_millis: AtLeastOne = "1000", "ms", "how exact that is";
-    "delayedDeliveryMaxDelayInMillis" max_delivery_delay_ms: i64 = "0", "ms", "messages with a longer delay are refused; 0: no limit";
-    "delayedDeliveryMinIndexCountPerBucket" delay_bucket_entries: AtLeastOne = "50000", "entries", "with so many delayed messages in memory a subscription writes their times into a ledger; more than 100000 count as 100000";
-    "isDelayedDeliveryDeliverAtTimeStrict" is_delayed_delivery_deliver_at_time_strict: bool = "false", "", "never before the time, instead of up to a tick before";
-    "activeConsumerFailoverDelayTimeMillis" active_consumer_failover_delay_time_millis: u32 = "1000", "ms", "how long a failover subscription waits for late acknowledgements before another consumer is active";
-    "activeConsumerFailoverConsistentHashing" active_consumer_failover_consistent_hashing: bool = "false", "", "failover subscriptions of partitions choose the active consumer by hash, too";
-    "subscriptionKeySharedUseConsistentHashing" subscription_key_shared_use_consistent_hashing: bool = "true", "", "key_shared subscriptions spread keys over a ring; false: whoever comes takes half of the largest range";
-    "subscriptionKeySharedConsistentHashingReplicaPoints" subscription_key_shared_consistent_hashing_replica_points: AtLeastOne = "100", "points", "of each consumer on that ring";
-    "keySharedLookAheadMsgInReplayThresholdPerConsumer" key_shared_look_ahead_per_consumer: u32 = "2000", "entries", "for each consumer, how many a key_shared subscription may pass over because their consumer cannot take them; 0: see the next";
-    "keySharedLookAheadMsgInReplayThresholdPerSubscription" key_shared_look_ahead_per_subscription: u32 = "20000", "entries", "the same over all its consumers; both 0: as many as may be unacknowledged";
-    "managedLedgerMaxEntriesPerLedger" managed_ledger_max_entries_per_ledger: AtLeastOne = "50000", "entries", "a ledger with more is closed and a new one begun";
-    "managedLedgerMaxSizePerLedgerMbytes" managed_ledger_max_size_per_ledger_mbytes: AtLeastOne = "2048", "MiB", "the same by size";
-    "managedLedgerMinLedgerRolloverTimeMinutes" managed_ledger_min_ledger_rollover_time_minutes: u32 = "10", "min", "no ledger is closed for its size before this age";
-    "managedLedgerMaxLedgerRolloverTimeMinutes" managed_ledger_max_ledger_rollover_time_minutes: AtLeastOne = "240", "min", "a ledger of this age is closed";
-    "autoSkipNonRecoverableData" auto_skip_non_recoverable_data: bool = "false", "", "subscriptions go on behind entries that are lost or damaged, which count as acknowledged; else they stop there";
-    "managedLedgerDefaultMarkDeleteRateLimit" managed_ledger_default_mark_delete_rate_limit: f64 = "1.0", "1/s", "cursor writes for acknowledgements without a receipt; those with one are always written at once";
-    "managedLedgerCursorMaxEntriesPerLedger" managed_ledger_cursor_max_entries_per_ledger: AtLeastOne = "50000", "entries", "a cursor's ledger with more is replaced";
-    "managedLedgerCursorRolloverTimeInSeconds" managed_ledger_cursor_rollover_time_in_seconds: AtLeastOne = "14400", "s", "the same by age";
-    "defaultRetentionTimeInMinutes" default_retention_time_in_minutes: i64 = "0", "min", "how long consumed messages are kept; -1: for ever";
-    "defaultRetentionSizeInMB" default_retention_size_in_mb: i64 = "0", "MiB", "how much of what was consumed is kept; -1: all";
-    "brokerShutdownTimeoutMs" broker_shutdown_timeout_ms: AtLeastOne = "60000", "ms", "how long a clean stop may take before it is cut short";
-    "authorizationEnabled" authorization_enabled: bool = "false", "", "everybody may do only what he has a right to: grants of namespaces and topics, admins of tenants, super-users; needs authenticationEnabled";
-    "authorizationProvider" authorization_provider: Provider = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider", "class", "whose rules count; there are no others";
-    "superUserRoles" super_user_roles: Roles = "", "role,…", "roles that may do everything";
-    "authorizationAllowWildcardsMatching" authorization_allow_wildcards_matching: bool = "false", "", "grants to roles like abc* or *abc hold for all that begin or end so";
-    "webSocketMaxTextFrameSize" web_socket_max_frame_bytes: AtLeastOne = "1048576", "bytes", "that one text of a WebSocket may have";
-    "webSocketSessionIdleTimeoutMillis" web_socket_idle_timeout_ms: AtLeastOne = "300000", "ms", "a WebSocket without a word in either direction for so long is closed";
-    "webSocketPingDurationSeconds" web_socket_ping_seconds: i64 = "-1", "s", "how often WebSockets are pinged; 0 or less: never";
-    "statusFilePath" status_file_path: String = "", "path", "/status.html answers OK only while this file exists; empty: always";
+    "brokerServicePort" broker_service_port: u16 = "6650", "port", "Port for Pulsar's binary protocol. 0 picks a free port.";
+    "webServicePort" web_service_port: u16 = "8080", "port", "HTTP port for the admin REST API, health checks and metrics. 0 picks a free port.";
+    "advertisedListeners" advertised_listeners: Listeners = "", "name:url,…", "Additional broker addresses that clients can select by listener name, such as external:pulsar://pulsar.example.com:6650. Clients that name no listener get the first one (see internalListenerName).";
+    "bindAddresses" bind_addresses: Bindings = "", "name:url,…", "Additional ports to listen on, such as external:pulsar://0.0.0.0:16650. Binary-protocol clients on such a port are given the advertised listener of the same name. Connection limits apply to each name separately.";
+    "internalListenerName" internal_listener_name: String = "", "name", "Name of the entry of advertisedListeners that is given to clients that name no listener. If empty, the first entry is used.";
+    "numIOThreads" num_io_threads: u32 = "0", "threads", "Number of shard threads, which own topics and serve connections. 0 means one per core.";
+    "maxMessageSize" max_message_size: MessageBytes = "5242880", "bytes", "Maximum size of a message, including its metadata.";
+    "keepAliveIntervalSeconds" keep_alive_interval_seconds: AtLeastOne = "30", "s", "Interval of the keep-alive checks on a binary-protocol connection.";
+    "brokerMaxConnections" broker_max_connections: u32 = "0", "connections", "Maximum number of binary-protocol connections from all clients together. 0 means no limit.";
+    "brokerMaxConnectionsPerIp" broker_max_connections_per_ip: u32 = "0", "connections", "Maximum number of binary-protocol connections from one IP address. 0 means no limit.";
+    "maxPendingPublishRequestsPerConnection" max_pending_publish_requests: AtLeastOne = "1000", "publishes", "Maximum number of publishes in flight on one connection. Above it, the broker stops reading from the connection until half of them are complete.";
+    "maxConcurrentNonPersistentMessagePerConnection" max_concurrent_non_persistent_messages: u32 = "1000", "messages", "Maximum number of messages to non-persistent topics in flight on one connection. Further messages are dropped.";
+    "connectionLivenessCheckTimeoutMillis" connection_liveness_check_timeout_ms: u32 = "5000", "ms", "Timeout of the liveness check on a producer's connection when another connection asks for the same producer name. 0 disables the check.";
+    "maxConcurrentLookupRequest" max_concurrent_lookup_request: AtLeastOne = "50000", "requests", "Maximum number of concurrent lookups. Further lookups fail with TooManyRequests.";
+    "maxConcurrentTopicLoadRequest" max_concurrent_topic_load_request: AtLeastOne = "5000", "topics", "Maximum number of topics that are loaded concurrently, divided among the shard threads. Further loads wait.";
+    "enableBrokerSideSubscriptionPatternEvaluation" evaluate_topics_patterns: bool = "true", "", "Evaluate topic patterns on the broker: topic lists are filtered there, and clients are notified immediately of new topics that match.";
+    "subscriptionPatternMaxLength" subscription_pattern_max_length: u32 = "50", "characters", "Maximum length of a topic pattern that the broker evaluates. Longer patterns are left to the client.";
+    "allowAutoTopicCreation" allow_auto_topic_creation: bool = "true", "", "Create topics automatically on first use.";
+    "allowAutoTopicCreationType" allow_auto_topic_creation_type: TopicKind = "non-partitioned", "", "Type of automatically created topics: partitioned or non-partitioned.";
+    "defaultNumPartitions" default_num_partitions: AtLeastOne = "1", "partitions", "Number of partitions of an automatically created partitioned topic.";
+    "allowAutoSubscriptionCreation" allow_auto_subscription_creation: bool = "true", "", "Create subscriptions automatically on first use.";
+    "brokerDeleteInactiveTopicsEnabled" delete_inactive_topics: bool = "true", "", "Delete inactive topics: those that no client uses and that hold no data to be retained.";
+    "brokerDeleteInactiveTopicsFrequencySeconds" delete_inactive_topics_frequency_seconds: AtLeastOne = "60", "s", "Interval between checks for inactive topics to delete.";
+    "brokerDeleteInactiveTopicsMode" delete_inactive_topics_mode: InactiveTopicMode = "delete_when_no_subscriptions", "", "Condition under which a topic without producers and consumers counts as inactive: it has no subscriptions (delete_when_no_subscriptions), or no subscription has a backlog (delete_when_subscriptions_caught_up).";
+    "brokerDeleteInactiveTopicsMaxInactiveDurationSeconds" delete_inactive_topics_after_seconds: Optional = "", "s", "Time for which a topic must be inactive before it is deleted. If empty, brokerDeleteInactiveTopicsFrequencySeconds is used.";
+    "defaultNumberOfNamespaceBundles" default_number_of_namespace_bundles: AtLeastOne = "4", "bundles", "Number of bundles of a new namespace, unless the request that creates it specifies one.";
+    "maxTenants" max_tenants: u32 = "0", "tenants", "Maximum number of tenants. 0 means no limit.";
+    "maxNamespacesPerTenant" max_namespaces_per_tenant: u32 = "0", "namespaces", "Maximum number of namespaces in a tenant. 0 means no limit.";
+    "maxTopicsPerNamespace" max_topics_per_namespace: u32 = "0", "topics", "Maximum number of topics in a namespace, counting each partition. 0 means no limit. A namespace policy can override it.";
+    "maxNumPartitionsPerPartitionedTopic" max_partitions_per_topic: u32 = "0", "partitions", "Maximum number of partitions of a partitioned topic. 0 means no limit.";
+    "maxPublishRatePerTopicInMessages" max_publish_rate_per_topic_msgs: i64 = "0", "messages/s", "Publish rate limit per topic in messages per second, for all its producers together. Faster producers are throttled. 0 means no limit. A namespace policy can override it.";
+    "maxPublishRatePerTopicInBytes" max_publish_rate_per_topic_bytes: i64 = "0", "bytes/s", "Publish rate limit per topic in bytes per second, for all its producers together. Faster producers are throttled. 0 means no limit. A namespace policy can override it.";
+    "brokerPublisherThrottlingMaxMessageRate" max_publish_rate_msgs: i64 = "0", "messages/s", "Publish rate limit of the broker in messages per second, for all producers together. 0 means no limit.";
+    "brokerPublisherThrottlingMaxByteRate" max_publish_rate_bytes: i64 = "0", "bytes/s", "Publish rate limit of the broker in bytes per second, for all producers together. 0 means no limit.";
+    "dispatchThrottlingRateInMsg" dispatch_rate_msgs: i64 = "0", "messages/s", "Dispatch rate limit of the broker in messages per second, for all consumers together. 0 means no limit.";
+    "dispatchThrottlingRateInByte" dispatch_rate_bytes: i64 = "0", "bytes/s", "Dispatch rate limit of the broker in bytes per second, for all consumers together. 0 means no limit.";
+    "dispatchThrottlingRatePerTopicInMsg" dispatch_rate_per_topic_msgs: i64 = "0", "messages/s", "Dispatch rate limit per topic in messages per second, for all its consumers together. 0 means no limit. A namespace policy can override it.";
+    "dispatchThrottlingRatePerTopicInByte" dispatch_rate_per_topic_bytes: i64 = "0", "bytes/s", "Dispatch rate limit per topic in bytes per second, for all its consumers together. 0 means no limit. A namespace policy can override it.";
+    "dispatchThrottlingRatePerSubscriptionInMsg" dispatch_rate_per_subscription_msgs: i64 = "0", "messages/s", "Dispatch rate limit per subscription in messages per second, for all its consumers together. 0 means no limit. A namespace policy can override it.";
+    "dispatchThrottlingRatePerSubscriptionInByte" dispatch_rate_per_subscription_bytes: i64 = "0", "bytes/s", "Dispatch rate limit per subscription in bytes per second, for all its consumers together. 0 means no limit. A namespace policy can override it.";
+    "dispatchThrottlingRateRelativeToPublishRate" dispatch_rate_is_relative: bool = "false", "", "Add the topic's current publish rate to the dispatch rate limits of topics and subscriptions.";
+    "dispatchThrottlingOnBatchMessageEnabled" dispatch_rate_counts_batches: bool = "false", "", "Count a batch as one message in the dispatch rate limits.";
+    "dispatchThrottlingOnNonBacklogConsumerEnabled" dispatch_rate_without_backlog: bool = "true", "", "Apply the dispatch rate limits also to subscriptions that are caught up, meaning fewer than 1000 entries behind.";
+    "subscribeThrottlingRatePerConsumer" subscribe_rate: i64 = "0", "attempts", "Maximum number of attempts by one consumer to subscribe to a topic within subscribeRatePeriodPerConsumerInSecond. Further attempts are rejected. 0 means no limit. A namespace policy can override it.";
+    "subscribeRatePeriodPerConsumerInSecond" subscribe_rate_period: AtLeastOne = "30", "s", "Length of the period in which subscribe attempts are counted for subscribeThrottlingRatePerConsumer.";
+    "maxProducersPerTopic" max_producers_per_topic: u32 = "0", "producers", "Maximum number of producers on a topic. 0 means no limit. A namespace policy can override it.";
+    "maxConsumersPerTopic" max_consumers_per_topic: u32 = "0", "consumers", "Maximum number of consumers on a topic. 0 means no limit. A namespace policy can override it.";
+    "maxConsumersPerSubscription" max_consumers_per_subscription: u32 = "0", "consumers", "Maximum number of consumers on a subscription. 0 means no limit. A namespace policy can override it.";
+    "maxSubscriptionsPerTopic" max_subscriptions_per_topic: u32 = "0", "subscriptions", "Maximum number of subscriptions on a topic. 0 means no limit. A namespace policy can override it.";
+    "subscriptionTypesEnabled" subscription_types_enabled: SubscriptionTypes = "Exclusive,Shared,Failover,Key_Shared", "", "Comma-separated subscription types that consumers may use. A namespace policy can override it.";
+    "failureDomainsEnabled" failure_domains_enabled: bool = "false", "", "Place the namespaces of an anti-affinity group in different failure domains, not only on different brokers.";
+    "enablePackagesManagement" enable_packages_management: bool = "false", "", "Enable the package management API for uploading and downloading packages. The size of a package is limited by httpMaxRequestSize.";
+    "forceDeleteTenantAllowed" force_delete_tenant_allowed: bool = "false", "", "Allow force-deleting a tenant together with its namespaces and topics.";
+    "forceDeleteNamespaceAllowed" force_delete_namespace_allowed: bool = "false", "", "Allow force-deleting a namespace together with its topics.";
+    "backlogQuotaCheckEnabled" is_backlog_quota_check_enabled: bool = "true", "", "Check backlogs against their quotas periodically. If false, a backlog is checked only when a producer connects.";
+    "backlogQuotaCheckIntervalInSeconds" backlog_quota_check_interval_in_seconds: AtLeastOne = "60", "s", "Interval between backlog quota checks.";
+    "backlogQuotaDefaultLimitBytes" backlog_quota_default_limit_bytes: i64 = "-1", "bytes", "Default backlog quota by size: how much unacknowledged data the slowest subscription of a topic may have. -1 means no limit. A namespace policy can override it.";
+    "backlogQuotaDefaultLimitGB" backlog_quota_default_limit_gb: Gibibytes = "-1", "GiB", "Default backlog quota by size, in GiB. Legacy form of backlogQuotaDefaultLimitBytes, which it overrides if it is above 0.";
+    "backlogQuotaDefaultLimitSecond" backlog_quota_default_limit_second: i64 = "-1", "s", "Default backlog quota by time: the maximum age of the oldest unacknowledged message. 0 or -1 means no limit. A namespace policy can override it.";
+    "backlogQuotaDefaultRetentionPolicy" backlog_quota_default_retention_policy: QuotaPolicy = "producer_request_hold", "", "Action when a backlog exceeds its quota: producers wait (producer_request_hold), producers fail (producer_exception), or the oldest messages are treated as acknowledged (consumer_backlog_eviction).";
+    "preciseTimeBasedBacklogQuotaCheck" precise_time_based_backlog_quota_check: bool = "false", "", "For the time-based backlog quota, read the age of the oldest unacknowledged message whenever a producer connects. If false, it is read only at each periodic check.";
+    "ttlDurationDefaultInSeconds" ttl_duration_default_in_seconds: u32 = "0", "s", "Default message TTL: older messages are treated as acknowledged. 0 disables expiry. A namespace policy can override it.";
+    "messageExpiryCheckIntervalInMinutes" message_expiry_check_interval_in_minutes: AtLeastOne = "5", "min", "Interval between checks for messages whose TTL has expired.";
+    "subscriptionExpirationTimeMinutes" subscription_expiration_time_minutes: u32 = "0", "min", "Time without consumers after which a subscription is deleted together with its backlog. 0 disables subscription expiry. A namespace policy can override it.";
+    "subscriptionExpiryCheckIntervalInMinutes" subscription_expiry_check_interval_in_minutes: AtLeastOne = "5", "min", "Interval between checks for subscriptions that have expired (see subscriptionExpirationTimeMinutes).";
+    "brokerDeduplicationEnabled" deduplication_enabled: bool = "false", "", "Enable message deduplication: a message that is already stored is not stored again, unless it is in an encrypted batch of which only a part is stored. A namespace policy can override it.";
+    "brokerDeduplicationEntriesInterval" deduplication_entries_interval: AtLeastOne = "1000", "entries", "Number of entries after which the deduplication state of a topic's producers is saved in a snapshot. After a crash, the entries since the last snapshot are replayed.";
+    "brokerDeduplicationSnapshotIntervalSeconds" deduplication_snapshot_interval_seconds: u32 = "120", "s", "Time after which a deduplication snapshot is taken even if brokerDeduplicationEntriesInterval has not been reached. 0 disables time-based snapshots. A namespace policy can override it.";
+    "brokerDeduplicationSnapshotFrequencyInSeconds" deduplication_snapshot_frequency_in_seconds: u32 = "120", "s", "Interval between checks whether a time-based deduplication snapshot is due. 0 disables the checks.";
+    "brokerDeduplicationMaxNumberOfProducers" deduplication_max_number_of_producers: AtLeastOne = "10000", "producers", "Maximum number of producers per topic whose deduplication state is kept. The least recently active producers are dropped first.";
+    "brokerDeduplicationProducerInactivityTimeoutMinutes" deduplication_producer_inactivity_timeout_minutes: AtLeastOne = "360", "min", "Time for which the deduplication state of a disconnected producer is kept.";
+    "brokerServiceCompactionThresholdInBytes" compaction_threshold_in_bytes: i64 = "0", "bytes", "Amount of data published since the last topic compaction that triggers the next one. With 0, a topic is compacted only on request. A namespace policy can override it.";
+    "brokerServiceCompactionMonitorIntervalInSeconds" compaction_monitor_interval_in_seconds: AtLeastOne = "60", "s", "Interval between checks whether a topic has reached its compaction threshold.";
+    "topicCompactionRetainNullKey" topic_compaction_retain_null_key: bool = "false", "", "Keep messages without a key when a topic is compacted.";
+    "statsUpdateFrequencyInSecs" stats_update_frequency_in_secs: AtLeastOne = "60", "s", "Length of the window over which the rates in statistics are measured.";
+    "exposeTopicLevelMetricsInPrometheus" expose_topic_level_metrics: bool = "true", "", "Export Prometheus metrics for each topic and subscription at /metrics. If false, they are summed per namespace.";
+    "exposeConsumerLevelMetricsInPrometheus" expose_consumer_level_metrics: bool = "false", "", "Export Prometheus metrics for each consumer at /metrics, in addition to the topic-level metrics.";
+    "exposeBundlesMetricsInPrometheus" expose_bundles_metrics: bool = "false", "", "Export Prometheus metrics with the load of each bundle at /metrics.";
+    "exposeProducerLevelMetricsInPrometheus" expose_producer_level_metrics: bool = "false", "", "Export Prometheus metrics for each producer at /metrics, in addition to the topic-level metrics.";
+    "exposePublisherStats" expose_publisher_stats: bool = "true", "", "Include a topic's producers in its statistics.";
+    "topicLevelPoliciesEnabled" topic_level_policies_enabled: bool = "true", "", "Allow topics to have their own policies in addition to those of their namespace.";
+    "schemaCompatibilityStrategy" schema_compatibility_strategy: SchemaStrategy = "FULL", "", "Compatibility strategy that a new schema version must satisfy, unless the namespace sets its own.";
+    "isAllowAutoUpdateSchemaEnabled" is_allow_auto_update_schema_enabled: bool = "true", "", "Allow producers to register new schema versions, unless the namespace has its own setting.";
+    "encryptionRequireOnProducer" encryption_required: bool = "false", "", "Accept only encrypted messages on all topics, regardless of namespace policies.";
+    "isSchemaValidationEnforced" is_schema_validation_enforced: bool = "false", "", "Reject producers without a schema on topics that have a schema.";
+    "maxActiveTransactionsPerCoordinator" max_active_transactions: u32 = "0", "transactions", "Maximum number of open transactions per transaction coordinator. 0 means no limit.";
+    "acknowledgmentAtBatchIndexLevelEnabled" batch_index_acks: bool = "false", "", "Track the acknowledgements of individual messages within a batch.";
+    "maxUnackedMessagesPerConsumer" max_unacked_messages_per_consumer: u32 = "50000", "messages", "Maximum number of unacknowledged messages of a consumer on a shared subscription. Above it, the consumer gets no messages until it acknowledges some. 0 means no limit.";
+    "maxUnackedMessagesPerSubscription" max_unacked_messages_per_subscription: u32 = "200000", "messages", "Maximum number of unacknowledged messages of a shared subscription. Above it, its consumers get no messages until they acknowledge some. 0 means no limit.";
+    "dispatcherMaxReadBatchSize" dispatcher_max_read_batch_size: AtLeastOne = "100", "entries", "Maximum number of entries in one read for a subscription.";
+    "dispatcherMaxReadSizeBytes" dispatcher_max_read_size_bytes: AtLeastOne = "5242880", "bytes", "Maximum number of bytes in one read for a subscription.";
+    "dispatcherMaxRoundRobinBatchSize" dispatcher_max_round_robin_batch_size: AtLeastOne = "20", "entries", "Maximum number of entries sent to one consumer of a shared subscription before the dispatcher moves on to the next.";
+    "delayedDeliveryEnabled" delayed_delivery_enabled: bool = "true", "", "Enable delayed delivery: shared and key_shared subscriptions hold a message back until its delivery time.";
+    "delayedDeliveryTickTimeMillis" delayed_delivery_tick_time_millis: AtLeastOne = "1000", "ms", "Tick time of delayed delivery, which determines how precisely delivery times are met.";
+    "delayedDeliveryMaxDelayInMillis" max_delivery_delay_ms: i64 = "0", "ms", "Maximum delivery delay of a message. Messages with a longer delay are rejected. 0 means no limit.";
+    "delayedDeliveryMinIndexCountPerBucket" delay_bucket_entries: AtLeastOne = "50000", "entries", "Number of delayed messages in memory at which a subscription writes their index to a ledger as one bucket. Values above 100000 are treated as 100000.";
+    "isDelayedDeliveryDeliverAtTimeStrict" is_delayed_delivery_deliver_at_time_strict: bool = "false", "", "Never deliver a delayed message before its delivery time. If false, it may arrive up to delayedDeliveryTickTimeMillis early.";
+    "activeConsumerFailoverDelayTimeMillis" active_consumer_failover_delay_time_millis: u32 = "1000", "ms", "Time for which a failover subscription waits for late acknowledgements before another consumer becomes active.";
+    "activeConsumerFailoverConsistentHashing" active_consumer_failover_consistent_hashing: bool = "false", "", "Use consistent hashing to choose the active consumer of a failover subscription on partitions too, not only on non-partitioned topics.";
+    "subscriptionKeySharedUseConsistentHashing" subscription_key_shared_use_consistent_hashing: bool = "true", "", "Assign the keys of a key_shared subscription to consumers by consistent hashing. If false, each new consumer takes half of the largest hash range.";
+    "subscriptionKeySharedConsistentHashingReplicaPoints" subscription_key_shared_consistent_hashing_replica_points: AtLeastOne = "100", "points", "Number of points that each consumer of a key_shared subscription has on the consistent hashing ring.";
+    "keySharedLookAheadMsgInReplayThresholdPerConsumer" key_shared_look_ahead_per_consumer: u32 = "2000", "entries", "Number of entries, per consumer, that a key_shared subscription may skip because their consumer cannot accept them. With 0, only keySharedLookAheadMsgInReplayThresholdPerSubscription applies.";
+    "keySharedLookAheadMsgInReplayThresholdPerSubscription" key_shared_look_ahead_per_subscription: u32 = "20000", "entries", "Total number of entries that a key_shared subscription may skip because their consumers cannot accept them. If this key and keySharedLookAheadMsgInReplayThresholdPerConsumer are both 0, the limit on unacknowledged messages is used.";
+    "managedLedgerMaxEntriesPerLedger" managed_ledger_max_entries_per_ledger: AtLeastOne = "50000", "entries", "Maximum number of entries in a topic's ledger before it is rolled over.";
+    "managedLedgerMaxSizePerLedgerMbytes" managed_ledger_max_size_per_ledger_mbytes: AtLeastOne = "2048", "MiB", "Maximum size of a topic's ledger before it is rolled over.";
+    "managedLedgerMinLedgerRolloverTimeMinutes" managed_ledger_min_ledger_rollover_time_minutes: u32 = "10", "min", "Minimum age of a topic's ledger before it is rolled over because of its size.";
+    "managedLedgerMaxLedgerRolloverTimeMinutes" managed_ledger_max_ledger_rollover_time_minutes: AtLeastOne = "240", "min", "Maximum age of a topic's ledger before it is rolled over.";
+    "autoSkipNonRecoverableData" auto_skip_non_recoverable_data: bool = "false", "", "Let subscriptions skip lost or corrupt entries, which are treated as acknowledged. If false, a subscription stops at such an entry.";
+    "managedLedgerDefaultMarkDeleteRateLimit" managed_ledger_default_mark_delete_rate_limit: f64 = "1.0", "1/s", "Rate limit for the cursor writes that persist acknowledgements without a receipt. Acknowledgements with a receipt are always written immediately.";
+    "managedLedgerCursorMaxEntriesPerLedger" managed_ledger_cursor_max_entries_per_ledger: AtLeastOne = "50000", "entries", "Maximum number of entries in a cursor's ledger before it is rolled over.";
+    "managedLedgerCursorRolloverTimeInSeconds" managed_ledger_cursor_rollover_time_in_seconds: AtLeastOne = "14400", "s", "Maximum age of a cursor's ledger before it is rolled over.";
+    "defaultRetentionTimeInMinutes" default_retention_time_in_minutes: i64 = "0", "min", "Default retention time of acknowledged messages. -1 means no time limit.";
+    "defaultRetentionSizeInMB" default_retention_size_in_mb: i64 = "0", "MiB", "Default retention size: how much acknowledged data is kept. -1 means no size limit.";
+    "brokerShutdownTimeoutMs" broker_shutdown_timeout_ms: AtLeastOne = "60000", "ms", "Timeout for a graceful shutdown, after which the shutdown is cut short.";
+    "authorizationEnabled" authorization_enabled: bool = "false", "", "Enable authorization: a client may do only what namespace and topic grants, tenant admin roles or superUserRoles permit. Requires authenticationEnabled.";
+    "authorizationProvider" authorization_provider: Provider = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider", "class", "Authorization provider class. Only Pulsar's default provider is supported.";
+    "superUserRoles" super_user_roles: Roles = "", "role,…", "Comma-separated superuser roles, which have all permissions.";
+    "authorizationAllowWildcardsMatching" authorization_allow_wildcards_matching: bool = "false", "", "Allow wildcards in granted roles: a grant to `abc*` or `*abc` applies to every role that starts or ends with abc.";
+    "webSocketMaxTextFrameSize" web_socket_max_frame_bytes: AtLeastOne = "1048576", "bytes", "Maximum size of a WebSocket text message.";
+    "webSocketSessionIdleTimeoutMillis" web_socket_idle_timeout_ms: AtLeastOne = "300000", "ms", "Idle timeout after which a WebSocket with no traffic in either direction is closed.";
+    "webSocketPingDurationSeconds" web_socket_ping_seconds: i64 = "-1", "s", "Interval between pings on a WebSocket. 0 or less disables them.";
+    "statusFilePath" status_file_path: String = "", "path", "File that must exist for the /status.html health check to return OK. If empty, it always returns OK.";
 }
 
 keys! {
-    /// The other keys that `hulse standalone` acts on: where it is, and the storage in it.
+    /// The keys that only `hulse standalone` uses: its address and its embedded storage.
     Standalone;
-    "clusterName" cluster_name: String = "standalone", "", "name of the cluster this node forms";
-    "bindAddress" bind_address: BindAddress = "127.0.0.1", "address", "where to listen (the original: 0.0.0.0, also where nobody is asked who he is)";
-    "advertisedAddress" advertised_address: Host = "", "host", "host that clients are told; empty: localhost if bound to loopback, else the bound address";
-    "webSocketServiceEnabled" web_sockets: bool = "true", "", "producers, consumers and readers over WebSockets, below /ws of the HTTP port";
-    "transactionCoordinatorEnabled" transactions: bool = "true", "", "clients may produce and acknowledge in transactions (the original: false)";
-    "journalCommitOnIoThreads" commit_on_io_threads: bool = "true", "", "a thread of clients with nothing else to do syncs a few messages itself, while syncs take less than a millisecond; false: it never waits for the disk (not in the original)";
-    "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "", "files of the log of which less than this share lives are merged, often; 0 or less: never";
-    "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "how often; 0 or -1: never";
-    "minorCompactionMaxTimeMillis" minor_compaction_max_time_millis: i64 = "-1", "ms", "how long one such compaction begins further merges; -1: until it is done";
-    "majorCompactionThreshold" major_compaction_threshold: Threshold = "0.5", "", "the same, rarely";
-    "majorCompactionInterval" major_compaction_interval: i64 = "86400", "s", "how often; 0 or -1: never";
-    "majorCompactionMaxTimeMillis" major_compaction_max_time_millis: i64 = "-1", "ms", "how long one such compaction begins further merges; -1: until it is done";
-    "isThrottleByBytes" is_throttle_by_bytes: bool = "false", "", "compaction is held to compactionRateByBytes instead of compactionRateByEntries";
-    "compactionRateByEntries" compaction_rate_by_entries: AtLeastOne = "1000", "1/s", "entries that compaction moves";
-    "compactionRateByBytes" compaction_rate_by_bytes: AtLeastOne = "1000000", "bytes/s", "bytes that compaction moves";
-    "isForceGCAllowWhenNoSpace" is_force_gc_allow_when_no_space: bool = "false", "", "compaction goes on while the disk is full, out of half of what is kept free then";
+    "clusterName" cluster_name: String = "standalone", "", "Name of the cluster that this standalone server forms.";
+    "bindAddress" bind_address: BindAddress = "127.0.0.1", "address", "Address on which the server listens. Pulsar's default is 0.0.0.0, even without authentication.";
+    "advertisedAddress" advertised_address: Host = "", "host", "Host name or IP address that the server advertises to clients. If empty, it is localhost when the server is bound to loopback, and the bind address otherwise.";
+    "webSocketServiceEnabled" web_sockets: bool = "true", "", "Serve producers, consumers and readers over WebSockets, under /ws on the HTTP port.";
+    "transactionCoordinatorEnabled" transactions: bool = "true", "", "Allow clients to produce and acknowledge messages in transactions. Pulsar's default is false.";
+    "journalCommitOnIoThreads" commit_on_io_threads: bool = "true", "", "Let an otherwise idle I/O thread write and fsync a small commit itself, as long as fsyncs take less than a millisecond. If false, I/O threads never wait for the disk. Not in Pulsar.";
+    "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "", "Minor compaction merges log segments whose fraction of live bytes is below this value. 0 or less disables minor compaction.";
+    "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "Interval between minor compactions. 0 or -1 disables them.";
+    "minorCompactionMaxTimeMillis" minor_compaction_max_time_millis: i64 = "-1", "ms", "Time after which a running minor compaction starts no further merges. -1 means no limit.";
+    "majorCompactionThreshold" major_compaction_threshold: Threshold = "0.5", "", "Major compaction merges log segments whose fraction of live bytes is below this value. 0 or less disables major compaction.";
+    "majorCompactionInterval" major_compaction_interval: i64 = "86400", "s", "Interval between major compactions. 0 or -1 disables them.";
+    "majorCompactionMaxTimeMillis" major_compaction_max_time_millis: i64 = "-1", "ms", "Time after which a running major compaction starts no further merges. -1 means no limit.";
+    "isThrottleByBytes" is_throttle_by_bytes: bool = "false", "", "Throttle segment compaction by compactionRateByBytes instead of compactionRateByEntries.";
+    "compactionRateByEntries" compaction_rate_by_entries: AtLeastOne = "1000", "1/s", "Rate limit for segment compaction in entries per second, used if isThrottleByBytes is false.";
+    "compactionRateByBytes" compaction_rate_by_bytes: AtLeastOne = "1000000", "bytes/s", "Rate limit for segment compaction in bytes per second, used if isThrottleByBytes is true.";
+    "isForceGCAllowWhenNoSpace" is_force_gc_allow_when_no_space: bool = "false", "", "Keep compacting segments while the disk is full, using up to half of the space that is kept in reserve.";
 }
 
 #[cfg(test)]

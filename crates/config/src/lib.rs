@@ -1,12 +1,30 @@
-//! Configuration: the original's keys, from a properties file, the environment and `--set`, parsed once into types.
+//! Configuration: Pulsar's and BookKeeper's keys, read from a properties file, the environment and `--set`, and parsed
+//! once into types.
 //!
-//! Later sources win: defaults, `--conf FILE`, variables named like a key of the original, `PULSAR_PREFIX_<key>` variables (for a
-//! bookie also `BK_<key>`), `--set KEY=VALUE`. `${NAME}` in a value stands for the environment variable, or the key.
+//! Later sources override earlier ones: defaults, `--conf FILE`, environment variables named like a Pulsar key,
+//! `PULSAR_PREFIX_<key>` variables (for a bookie also `BK_<key>`), `--set KEY=VALUE`. `${NAME}` in a value is replaced
+//! by the environment variable or key of that name.
 //!
-//! A key that nothing acts on is named in a warning; a wrong value is an error with the key, the value and what is allowed; a key
-//! that protects and cannot be acted on is an error in every process ([`protection`]). `keys`, `cluster_keys` and `bookie_keys` hold
-//! the tables; `original` has all keys of the original, `bookie_absent` and `broker_absent` say why some have no effect;
-//! `report` tells operators all of it.
+//! This crate builds the settings of the other crates; it starts nothing and must not depend on the binary. Read
+//! [`Values`] and [`ProcessKind`] first. The tests are in the modules themselves.
+//!
+//! # Invariants
+//!
+//! - A key that has no effect is named in a warning.
+//! - An invalid value is an error that names the key, the value and what is allowed.
+//! - No process starts with a security key that it cannot enforce.
+//!
+//! # Where to change what
+//!
+//! - A key of `broker.conf`: `keys` (shared with standalone) or `cluster_keys`, then `crate_settings`, which passes the
+//!   value on.
+//! - A key of `bookkeeper.conf`: `bookie_keys`. A key of `proxy.conf`: `proxy_keys`.
+//! - The reason why a key has no effect: `bookie_ignored` and `broker_ignored`.
+//! - The list of Pulsar's keys and their default values: `original.tsv`, read by `pulsar_keys`.
+//! - Security keys that prevent startup: `security_keys`. Keys whose values are hidden: `secrets`.
+//! - Keys that can change while a broker runs: `dynamic_keys`.
+//! - The output of `hulse config` and `docs/keys.md`: `report`.
+//! - How `--memory-limit` is divided: [`memory`].
 
 mod authorization;
 mod bookie_absent;
@@ -48,19 +66,19 @@ pub use table::{AtLeastOne, Host, text};
 pub use tls_keys::{Between, BookieTls, Offer, Tls};
 pub use web_keys::Strangers;
 
-/// Which process is configured.
+/// The kind of process that a configuration is for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Of {
     #[default]
     Standalone,
     Broker,
-    /// And what looks after bookies: auto-recovery, the shell.
+    /// A bookie, auto-recovery or the bookie shell
     Bookie,
     Proxy,
 }
 
 impl Of {
-    /// As on the command line.
+    /// Returns the name of the process as it is written on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Of::Standalone => "standalone",
@@ -70,7 +88,7 @@ impl Of {
         }
     }
 
-    /// The keys that it acts on: key, default, unit, meaning.
+    /// Returns the keys that this process uses, each as key, default, unit and description.
     pub fn rows(self) -> Vec<[&'static str; 4]> {
         let serving = [Serving::rows(), Tls::rows(), Between::rows(), Strangers::rows(), Identity::rows()].concat();
         match self {
@@ -81,7 +99,7 @@ impl Of {
         }
     }
 
-    /// The prefixes that the original's container images use to override keys in the environment.
+    /// Returns the prefixes that Pulsar's and BookKeeper's container images use to override keys in the environment.
     fn env_prefixes(self) -> &'static [&'static str] {
         match self {
             Of::Standalone | Of::Broker | Of::Proxy => &["PULSAR_PREFIX_"],
@@ -118,7 +136,7 @@ pub struct Values {
 struct Value {
     text: String,
     source: Source,
-    /// An environment variable that the text names and that is not set.
+    /// The first environment variable that the text refers to and that is not set.
     unset: Option<String>,
 }
 
@@ -144,7 +162,7 @@ impl fmt::Display for Source {
     }
 }
 
-/// Why a configuration was refused.
+/// The reason why a configuration was rejected.
 #[derive(Debug, Error)]
 pub enum ConfigError {
     #[error("cannot read the configuration file {}", path.display())]
@@ -155,23 +173,23 @@ pub enum ConfigError {
     BadSet { argument: String },
     #[error("{key}={value} ({from}) is not allowed: expected {expected}")]
     BadValue { key: &'static str, value: String, from: Source, expected: &'static str },
-    #[error("{key} ({from}) names an environment variable that is not set: set {variable}, or write the value itself")]
+    #[error("{key} ({from}) refers to an environment variable that is not set: set {variable}, or write the value itself")]
     Unset { key: &'static str, from: Source, variable: String },
     #[error("internalListenerName=`{name}` is not one of the names in advertisedListeners")]
     NoListener { name: String },
     #[error(
-        "authorizationEnabled=true needs authenticationEnabled=true: nobody has rights of whom it is not known who he is"
+        "authorizationEnabled=true needs authenticationEnabled=true: permissions can only be checked for authenticated clients"
     )]
     RightsOfNobody,
-    #[error("{key} is set, but keeps nobody out by itself: set {switch}=true, or {switch}=false to do without")]
+    #[error("{key} is set but has no effect on its own: set {switch}=true to enforce it, or {switch}=false to run without it")]
     Unsaid { key: &'static str, switch: &'static str },
     #[error(transparent)]
     Unprotected(#[from] Unprotected),
 }
 
-/// A key that protects, and that nothing acts on. Its value may be a secret and is not told.
+/// A security key that is set but that this process cannot enforce. The error omits the value, which may be a secret.
 #[derive(Debug, Error)]
-#[error("cannot start with {key} ({from}): {why}. To do without, take it away or add `--set {without}`")]
+#[error("cannot start with {key} ({from}): {why}; to run without it, remove the key or add `--set {without}`")]
 pub struct Unprotected {
     key: String,
     from: Source,
@@ -179,25 +197,25 @@ pub struct Unprotected {
     without: String,
 }
 
-/// Keys that were given, and that nothing acts on.
+/// Keys that were set but that this process does not use.
 #[derive(Debug, PartialEq, Eq)]
 struct WithoutEffect<'a> {
-    /// The original has them.
+    /// Keys that Pulsar or BookKeeper has.
     known: Vec<&'a str>,
-    /// It has not; each with the one that may be meant.
+    /// Keys that neither of them has, each with the most similar known key, if any.
     unknown: Vec<(&'a str, Option<&'static str>)>,
 }
 
 impl Values {
-    /// Reads every source that this process has.
+    /// Reads the configuration from `file`, the process environment and the `--set` arguments.
     pub fn read(of: Of, file: Option<&Path>, sets: &[String]) -> Result<Self, ConfigError> {
-        // What is no text belongs to others.
+        // Variables that are not valid UTF-8 belong to other programs.
         let environment =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         Self::collect(of, file, environment, sets)
     }
 
-    /// The same with another environment, so that tests need not touch the process.
+    /// Like [`Values::read`], but with an explicit environment, so that tests need not change that of the process.
     pub fn collect(
         of: Of,
         file: Option<&Path>,
@@ -212,20 +230,21 @@ impl Values {
             let lines =
                 java_properties::parse(&bytes).map_err(|line| ConfigError::BadLine { path: path.to_owned(), line })?;
             for (key, value) in lines {
-                // Of two equal keys the original's bookie takes the first, its broker the last.
+                // If a key appears twice, a BookKeeper bookie uses the first value and a Pulsar broker the last.
                 if of != Of::Bookie || !values.by_key.contains_key(&key) {
                     values.insert(key, &value, Source::File(path.to_owned()));
                 }
             }
         }
-        // Container images take variables that are named like a key. Names of other programs' are never spelled like that.
+        // Pulsar's container images accept variables that are named like a key. Only names with an upper-case letter
+        // count: the variables of other programs are never spelled in camel case.
         let is_key = |name: &str| name.contains(|char: char| char.is_ascii_uppercase()) && original::has(name);
         for (name, value) in environment.iter().filter(|(name, _)| is_key(name)) {
             values.insert(name.clone(), value, Source::Variable(name.clone()));
         }
         for (name, value) in &environment {
             let key = of.env_prefixes().iter().find_map(|prefix| name.strip_prefix(prefix));
-            // Images use the same prefix for variables of their own, such as BK_DATA_DIR.
+            // The container images use the same prefix for their own variables, such as `BK_DATA_DIR`.
             if let Some(key) = key.filter(|key| key.starts_with(|first: char| first.is_ascii_lowercase())) {
                 values.insert(key.to_owned(), value, Source::Variable(name.clone()));
             }
@@ -249,31 +268,32 @@ impl Values {
         self.by_key.insert(key, Value { text: text.trim().to_owned(), source, unset: None });
     }
 
-    /// Whether somebody has said so: a default does not count.
+    /// Returns whether the key was explicitly set to `false`; a default does not count.
     fn is_off(&self, key: &str) -> bool {
         self.text(key).is_some_and(|text| text.eq_ignore_ascii_case("false"))
     }
 
     fn check_protection(&self) -> Result<(), Unprotected> {
         let refused = self.by_key.iter().filter(|(key, _)| !self.of.acts_on(key)).filter_map(|(key, value)| {
-            // Whoever has mistyped such a key counts on it as well.
+            // An operator who mistypes a security key relies on it just as much, so the most similar known key is
+            // checked.
             let meant = if original::has(key) { None } else { original::nearest(key) };
             Some((key, value, meant, protection::refusal(meant.unwrap_or(key), &value.text, |key| self.is_off(key))?))
         });
-        // A switch says more than its details, and they go with it.
+        // Prefer to report a switch over the keys that depend on it: turning the switch off resolves those as well.
         let Some((key, value, meant, refusal)) = refused.min_by_key(|(.., refusal)| refusal.is_detail) else {
             return Ok(());
         };
         let (why, without) = match meant {
             Some(meant) => {
-                (format!("there is no such key, and if {meant} is meant, {}", refusal.why), format!("{key}="))
+                (format!("the key is unknown, and if you meant {meant}, {}", refusal.why), format!("{key}="))
             }
             None => (refusal.why.to_owned(), refusal.without),
         };
         Err(Unprotected { key: key.clone(), from: value.source.clone(), why, without })
     }
 
-    /// Whether each value is one that its key may have.
+    /// Checks that every value is valid for its key.
     pub fn check_types(&self) -> Result<(), ConfigError> {
         match self.of {
             Of::Standalone => drop((Serving::parse(self)?, Standalone::parse(self)?, Offer::parse(self)?)),
@@ -286,25 +306,26 @@ impl Values {
         Ok(())
     }
 
-    /// The value of a key as it was given.
+    /// Returns the unparsed value of a key, or `None` if the key was not set.
     pub fn text(&self, key: &str) -> Option<&str> {
         self.by_key.get(key).map(|value| value.text.as_str())
     }
 
-    /// Warns of the keys that nothing acts on, in a broker. To be called when logging has started.
+    /// Logs warnings about suspicious values and about keys that a broker or proxy does not use. Call it after logging
+    /// has started.
     pub fn tell_without_effect(&self) {
         self.doubts().iter().for_each(|doubt| warn!("{doubt}"));
         let WithoutEffect { known, unknown } = self.without_effect();
         for (key, meant) in unknown {
             match meant {
-                Some(meant) => warn!(key, "there is no such configuration key; is {meant} meant?"),
-                None => warn!(key, "there is no such configuration key"),
+                Some(meant) => warn!(key, "unknown configuration key; did you mean {meant}?"),
+                None => warn!(key, "unknown configuration key"),
             }
         }
         if !known.is_empty() {
             warn!(
                 keys = known.join(", "),
-                "these configuration keys have no effect in this version; `hulse config explain KEY` says why"
+                "these configuration keys have no effect in this version; run `hulse config explain KEY` for the reason"
             );
         }
     }
@@ -312,7 +333,7 @@ impl Values {
     fn without_effect(&self) -> WithoutEffect<'_> {
         let mut found = WithoutEffect { known: Vec::new(), unknown: Vec::new() };
         for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| !self.of.acts_on(key)) {
-            // Files come with hundreds of keys that nobody has touched.
+            // Pulsar's configuration files ship with hundreds of keys at their default values; those get no warning.
             let is_untouched = matches!(source, Source::File(_)) && original::says_nothing(key, text);
             if !original::has(key) {
                 found.unknown.push((key, original::nearest(key)));
@@ -323,7 +344,8 @@ impl Values {
         found
     }
 
-    /// The same for a bookie, with what each of them means there.
+    /// Returns the keys that were set but that a bookie does not use, each with its value (secrets hidden) and the
+    /// reason.
     pub fn absent_of_bookie(&self) -> Vec<(&str, &str, Absent)> {
         let unknown = self.by_key.iter().filter(|(key, _)| !Bookie::is_known(key));
         unknown
@@ -333,7 +355,7 @@ impl Values {
 }
 
 impl Value {
-    /// Puts what is called so in the places of `${NAME}` and `${env:NAME}`.
+    /// Replaces each `${NAME}` and `${env:NAME}` with the value that `value_of` returns for the name.
     fn fill_in<'a>(&mut self, value_of: impl Fn(&str) -> Option<&'a str>) {
         let mut rest = self.text.as_str();
         let mut filled = String::new();
@@ -397,7 +419,7 @@ mod tests {
         assert_eq!(values.without_effect(), expected);
     }
 
-    /// The files that the original is shipped with start a broker of either kind, and say nothing that has to be answered.
+    /// Pulsar's stock configuration files are accepted by `hulse standalone` and `hulse broker` without warnings.
     #[test]
     fn files_of_the_original_are_taken_as_they_are() {
         let folder = tempfile::tempdir().unwrap();
@@ -417,7 +439,7 @@ mod tests {
 
     #[test]
     fn nothing_starts_without_the_protection_that_it_was_told_to_have() {
-        // Brokers have it.
+        // Brokers support this key; bookies do not.
         let key = "authenticationEnabled";
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("any.conf");
@@ -429,14 +451,14 @@ mod tests {
                 Values::collect(of, file, variables, &sets).map_err(|error| error.to_string()).err()
             };
             let mistyped = refused(None, "X", "authenticatonEnabled=true").unwrap();
-            assert!(mistyped.contains("if authenticationEnabled is meant, everybody"), "{mistyped}");
+            assert!(mistyped.contains("if you meant authenticationEnabled, access"), "{mistyped}");
             if of != Of::Bookie {
                 assert_eq!(refused(None, key, ""), None);
                 continue;
             }
             let text = |from: &str| {
                 Some(format!(
-                    "cannot start with {key} ({from}): everybody would be let in. To do without, take it away or add `--set {key}=false`"
+                    "cannot start with {key} ({from}): access would not be restricted; to run without it, remove the key or add `--set {key}=false`"
                 ))
             };
             assert_eq!(refused(Some(&file), "X", ""), text(&file.display().to_string()));
@@ -449,7 +471,7 @@ mod tests {
             assert_eq!(refused(Some(&file), "X", "anonymousUserRole=x"), text(&file.display().to_string()));
             assert_eq!(refused(Some(&file), key, &format!("{key}=false tokenSecretKey=x")), None);
         }
-        // A bookie has TLS; what is the same key of a broker is refused there.
+        // `tlsTrustStore` is a PEM file for a bookie, but a Java key store for a broker, which rejects it.
         let tls = |of| Values::collect(of, None, std::iter::empty(), &["tlsTrustStore=/ca.pem".to_owned()]);
         assert!(tls(Of::Bookie).is_ok() && tls(Of::Standalone).is_err() && tls(Of::Broker).is_err());
     }
@@ -484,9 +506,9 @@ mod tests {
             assert_eq!(name(value).as_deref(), Ok(expected), "{value}");
         }
         let unset =
-            "clusterName (--set) names an environment variable that is not set: set OTHER, or write the value itself";
+            "clusterName (--set) refers to an environment variable that is not set: set OTHER, or write the value itself";
         assert_eq!(name("x${OTHER}"), Err(unset.to_owned()));
-        // It matters only where something acts on the key.
+        // An unset variable is an error only in a key that the process uses.
         assert!(collect(&[], &["narExtractionDirectory=${java.io.tmpdir}"]).is_ok());
     }
 

@@ -1,4 +1,4 @@
-//! One memory budget, shared out between everything in the process that grows with load.
+//! The memory budget of a process, divided among everything that grows with load.
 
 use std::fmt;
 use std::str::FromStr;
@@ -35,44 +35,45 @@ impl fmt::Display for ByteSize {
     }
 }
 
-/// The parts of `--memory-limit`. What is left over belongs to code, stacks, topic state and the allocator.
+/// The shares of `--memory-limit`, in bytes. The remainder is left for code, stacks, topic state and the allocator.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
-    /// Entries kept for consumers that are caught up or nearly so, counted by the commit blocks they pin.
+    /// Entries cached for consumers that are caught up or nearly so, counted by the commit blocks they pin.
     pub entry_cache: usize,
-    /// Entries that were read from the disk, for those who read the same backlog.
+    /// Entries read from disk and cached for other consumers of the same backlog.
     pub read_cache: usize,
-    /// Reads from the disk that are under way, over all topics.
+    /// Disk reads in progress, over all topics.
     pub reads: usize,
     /// Publishes received and not yet durable, over all connections.
     pub publish_buffer: usize,
-    /// Messages handed to connections and not yet taken by the socket, over all connections.
+    /// Messages handed to connections and not yet written to the socket, over all connections.
     pub outbound_buffer: usize,
     /// Index tables of the bookie's sealed segments.
     pub index_cache: usize,
-    /// What the bookie's compaction holds while it merges segments.
+    /// The buffers of the bookie's compaction while it merges segments.
     pub compaction: usize,
-    /// The keys of topics that are being compacted.
+    /// The message keys of topics that are being compacted.
     pub topic_compaction: usize,
 }
 
-/// The smallest limit with which every part can still hold the largest message.
+/// The smallest limit at which every share can still hold the largest message.
 const SMALLEST_LIMIT: ByteSize = ByteSize(64 << 20);
 
-/// A limit as it stands on the command line.
+/// Parses the value of `--memory-limit` and rejects a limit that is too small.
 pub fn parse_limit(text: &str) -> Result<ByteSize, String> {
     let limit = text.parse()?;
     if limit < SMALLEST_LIMIT {
-        return Err(format!("it is too small: at least {SMALLEST_LIMIT}"));
+        return Err(format!("the memory limit is too small: it must be at least {SMALLEST_LIMIT}"));
     }
     Ok(limit)
 }
 
 impl Budget {
-    /// Shares out a limit of at least [`SMALLEST_LIMIT`].
+    /// Divides `limit`, which must be at least [`SMALLEST_LIMIT`], into shares.
     pub fn share_out(limit: ByteSize) -> Self {
-        // What is not counted below, measured: 17 MB for the process, 12 of them pages of its own code, and 15 MB for 1000 topics
-        // with a producer each. The rest is for the commit that is being written.
+        // Part of the limit is reserved for memory that no share counts. Measured: 17 MB for the process (12 MB of it
+        // code pages) and 15 MB for 1000 topics with one producer each. The rest of the reserve is for the commit that
+        // is being written.
         let counted = (limit.0 - (limit.0 / 4).max(52 << 20).min(limit.0 / 2)) as usize;
         Self {
             entry_cache: counted / 4,
@@ -86,8 +87,8 @@ impl Budget {
         }
     }
 
-    /// Commit blocks that the bookie keeps by itself. They are the newest of those that the entry cache keeps, so they are
-    /// not counted twice.
+    /// Returns the bytes of recent commit blocks that the bookie keeps. These are the newest of the blocks that the
+    /// entry cache pins, so they have no share of their own.
     pub fn recent_blocks(&self) -> usize {
         self.entry_cache / 4
     }

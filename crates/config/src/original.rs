@@ -1,13 +1,14 @@
-//! The keys that the original knows: those of its brokers and proxies (4.0.1) and bookies (4.17.1), and of what comes with them.
+//! The configuration keys of Pulsar's brokers and proxies (4.0.1), BookKeeper's bookies (4.17.1) and their bundled
+//! components.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-/// A line for each key: its name, then the values at which it asks for nothing, separated by tabs. These are its default and
-/// what the files have that the original is shipped with.
+/// One line per key, separated by tabs: the name, then the neutral values, at which the key requests nothing. These are
+/// its default and the values in Pulsar's stock configuration files.
 const TABLE: &str = include_str!("original.tsv");
 
-/// Beginnings of names that are handed on to libraries.
+/// Prefixes of keys that Pulsar or BookKeeper passes on to libraries.
 const FAMILIES: [&str; 8] =
     ["bookkeeper_", "brokerClient_", "lookup.", "storageserver.", "storage.", "dlog.", "opts.", "codahaleStats"];
 
@@ -16,16 +17,17 @@ static VALUES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
     rows.collect()
 });
 
+/// Returns whether Pulsar or BookKeeper has this key. Any key with a pass-through prefix counts.
 pub fn has(key: &str) -> bool {
     VALUES.contains_key(key) || FAMILIES.iter().any(|beginning| key.starts_with(beginning))
 }
 
-/// Whether the original would do the same without this line of a file.
+/// Returns whether `value` is empty, the key's default, or its value in Pulsar's stock configuration files.
 pub(crate) fn says_nothing(key: &str, value: &str) -> bool {
     value.is_empty() || VALUES.get(key).is_some_and(|values| values.split('\t').any(|neutral| neutral == value))
 }
 
-/// The key that somebody may have meant who wrote one that is not there.
+/// Returns the known key that is most similar to a mistyped one, or `None` if no key is close enough.
 pub(crate) fn nearest(key: &str) -> Option<&'static str> {
     let key = key.to_lowercase();
     let distance = |known: &str| strsim::osa_distance(&key, &known.to_lowercase());
@@ -34,7 +36,8 @@ pub(crate) fn nearest(key: &str) -> Option<&'static str> {
     near.min().map(|(_, known)| known)
 }
 
-/// A file with all keys, each with one of those values; the last one if there are not so many.
+/// Builds a configuration file that sets every key to its neutral value at index `version`, or to its last one if it
+/// has fewer.
 #[cfg(test)]
 pub(crate) fn file(version: usize) -> String {
     let line = |row: &str| {

@@ -1,24 +1,26 @@
-//! Keys of the original that keep strangers out or secrets in, and that nothing here can act on yet.
+//! Pulsar's and BookKeeper's security keys (authentication, authorization, TLS), for processes that cannot enforce
+//! them.
 //!
-//! Whoever sets one of them counts on it, so no process starts with it: [`super::Values`] asks here for all of them.
+//! An operator who sets such a key relies on it, so the process refuses to start. [`super::Values`] checks every key
+//! that the process does not use against this table.
 
-/// Keys that are refused for the same reason.
+/// A group of keys that are rejected for the same reason.
 struct Protection {
-    /// What would happen instead.
+    /// The reason for the error message: what would happen if the process started anyway.
     why: &'static str,
-    /// With `false`, this key says that the others are not meant: they are details of what it switches.
+    /// The key that enables the feature. If it is set to `false`, the keys of this group are accepted and ignored.
     switch: Option<&'static str>,
-    /// Each with the value, besides an empty one, at which it asks for nothing.
+    /// The keys, each with its neutral value. An empty value is always neutral.
     keys: &'static [(&'static str, &'static str)],
 }
 
-const STRANGERS: &str = "everybody would be let in";
-const CLEAR_TEXT: &str = "everything would go in clear text, because nothing here acts on it";
-const BOOKIES_ASK: &str = "bookies that ask who is there would not be told";
-const KEY_STORES: &str = "key stores are not read. Make PEM files of yours: `keytool -importkeystore -srckeystore STORE.jks -destkeystore \
-                          STORE.p12 -deststoretype PKCS12` (unless it is of that type), `openssl pkcs12 -in STORE.p12 -nodes -out \
-                          STORE.pem`; and name them with tlsCertificateFilePath, tlsKeyFilePath and tlsTrustCertsFilePath, or those of \
-                          brokerClient";
+const STRANGERS: &str = "access would not be restricted";
+const CLEAR_TEXT: &str = "traffic would not be encrypted, because this process does not support this TLS key";
+const BOOKIES_ASK: &str = "this process would not authenticate to bookies that require authentication";
+const KEY_STORES: &str = "key stores in JKS or PKCS12 format are not supported; convert yours to PEM with `keytool -importkeystore -srckeystore STORE.jks -destkeystore \
+                          STORE.p12 -deststoretype PKCS12` (skip this for PKCS12) and `openssl pkcs12 -in STORE.p12 -nodes -out \
+                          STORE.pem`, then set tlsCertificateFilePath, tlsKeyFilePath and tlsTrustCertsFilePath, or the matching \
+                          brokerClient keys";
 const DEFAULT_SSL_FACTORY: &str = "org.apache.pulsar.common.util.DefaultPulsarSslFactory";
 
 const TABLE: &[Protection] = &[
@@ -133,43 +135,45 @@ const TABLE: &[Protection] = &[
         ],
     },
     Protection {
-        why: "only brokers look whether messages are encrypted",
+        why: "only brokers check whether messages are encrypted",
         switch: None,
         keys: &[("encryptionRequireOnProducer", "false")],
     },
     Protection {
-        why: "keys of tokens are read by their plain names only, such as tokenSecretKey and tokenAudience: rename yours",
+        why: "prefixed JWT keys are not supported; rename them to their plain names, such as tokenSecretKey and tokenAudience",
         switch: None,
         keys: &[("tokenSettingPrefix", "")],
     },
-    Protection { why: "this process keeps nothing in ZooKeeper", switch: None, keys: &[("zkEnableSecurity", "false")] },
+    Protection { why: "this process stores nothing in ZooKeeper", switch: None, keys: &[("zkEnableSecurity", "false")] },
     Protection {
-        why: "it is not checked who starts the process: let the system see to it",
+        why: "Hulse does not check which user starts the process; restrict that in the operating system",
         switch: None,
         keys: &[("permittedStartupUsers", "")],
     },
     Protection {
-        why: "classes of Java are not loaded: certificates and keys come from PEM files",
+        why: "Java SSL factory classes cannot be loaded; certificates and keys are read from PEM files",
         switch: None,
         keys: &[("sslFactoryPlugin", DEFAULT_SSL_FACTORY), ("brokerClientSslFactoryPlugin", DEFAULT_SSL_FACTORY)],
     },
     Protection {
-        why: "an encrypted key cannot be read: decrypt it",
+        why: "encrypted private keys are not supported; decrypt the key file",
         switch: None,
         keys: &[("tlsKeyStorePasswordPath", "")],
     },
 ];
 
-/// No process may start with a value.
+/// The reason why a process must not start with a given key and value.
 pub(crate) struct Refusal {
-    /// What would happen.
+    /// What would happen if the process started anyway.
     pub(crate) why: &'static str,
-    /// `KEY=VALUE` that says that it is not meant.
+    /// The `KEY=VALUE` setting with which an operator opts out of the feature.
     pub(crate) without: String,
+    /// Whether the key depends on a switch, such as `authenticationEnabled`.
     pub(crate) is_detail: bool,
 }
 
-/// `is_off`: whether a key was set to `false`.
+/// Returns the reason to reject `key=value` in a process that does not use the key, or `None` if it can be ignored
+/// safely. `is_off` returns whether a key was explicitly set to `false`.
 pub(crate) fn refusal(key: &str, value: &str, is_off: impl Fn(&str) -> bool) -> Option<Refusal> {
     let rows = TABLE.iter().flat_map(|protection| protection.keys.iter().map(move |row| (protection, row)));
     let (Protection { why, switch, .. }, (_, neutral)) = rows.into_iter().find(|(_, (name, _))| *name == key)?;

@@ -1,4 +1,4 @@
-//! Keys of the original's proxy.conf. Those about certificates, credentials and HTTP are a broker's.
+//! The keys of Pulsar's `proxy.conf`. The keys for TLS, authentication and HTTP are shared with the broker.
 
 use proxy::{Hosts, Networks, PortRanges};
 
@@ -7,39 +7,39 @@ use super::tls_keys::{OptionalPort, Switch};
 use super::{Between, Identity, Strangers, Tls, Values};
 
 keys! {
-    /// What only a proxy has, or has with another meaning.
+    /// The keys that only a proxy has, or that have a different meaning for a proxy.
     Proxy;
-    "brokerServiceURL" broker_url: String = "", "url", "brokers that are asked for the owners of topics: pulsar://host:6650,host:6650; empty: those in metadataStoreUrl";
-    "brokerServiceURLTLS" broker_url_tls: String = "", "url", "the same with tlsEnabledWithBroker: pulsar+ssl://host:6651";
-    "brokerWebServiceURL" broker_web_url: String = "", "url", "brokers that get requests over HTTP: http://host:8080,host:8080; empty: those in metadataStoreUrl";
-    "brokerWebServiceURLTLS" broker_web_url_tls: String = "", "url", "the same with tlsEnabledWithBroker: https://host:8443";
-    "metadataStoreUrl" metadata_store_url: String = "", "url", "where the brokers register: zk:host:2181 or etcd:http://host:2379; empty: brokers are known when others name them";
-    "zookeeperServers" zookeeper_servers: String = "", "host:port,…", "older form of the same";
-    "metadataStoreSessionTimeoutMillis" session_timeout_ms: AtLeastOne = "30000", "ms", "of the session with that store";
-    "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "certificates and login for that store, as a broker's";
-    "tlsEnabledWithBroker" tls_with_brokers: Switch = "", "", "true: brokers are reached with TLS only";
-    "brokerProxyAllowedHostNames" allowed_hosts: Hosts = "*", "names", "of the cluster's brokers, clients are connected only to these; `*` stands for any text";
-    "brokerProxyAllowedIPAddresses" allowed_networks: Networks = "*", "addresses", "the same by what their names resolve to: `10.0.0.5`, `10.0.0.0/8`, `10.1.*.*`";
-    "brokerProxyAllowedTargetPorts" allowed_ports: PortRanges = "*", "ports", "the same by port: `6650,6651`, `6650-6660`";
-    "brokerProxyConnectTimeoutMs" connect_timeout_ms: AtLeastOne = "10000", "ms", "that a broker may take to be reached, and again to answer the handshake";
-    "httpProxyTimeout" http_timeout_ms: AtLeastOne = "300000", "ms", "that a broker may take to begin its answer over HTTP, and for each further piece";
-    "bindAddress" bind_address: BindAddress = "0.0.0.0", "address", "where to listen";
-    "servicePort" service_port: u16 = "6650", "port", "binary protocol; 0 takes a free port";
-    "servicePortTls" service_port_tls: OptionalPort = "", "port", "the same over TLS; empty: none. With `servicePort=` there is no port in clear text beside it";
-    "webServicePort" web_service_port: u16 = "8080", "port", "admin REST of the brokers, and the proxy's own status and metrics; 0 takes a free port";
-    "tlsEnabledInProxy" tls_enabled: bool = "false", "", "older than the ports for TLS, which are set instead";
-    "numIOThreads" threads: u32 = "0", "threads", "that carry connections of the binary protocol; 0: one for each core";
-    "maxConcurrentInboundConnections" max_connections: u32 = "10000", "connections", "of the binary protocol; 0: no limit";
-    "maxConcurrentInboundConnectionsPerIp" max_connections_per_ip: u32 = "0", "connections", "the same for one address; 0: no limit";
-    "maxConcurrentLookupRequests" max_lookups: AtLeastOne = "50000", "lookups", "that wait for a broker's answer; a large one counts once for each KiB";
-    "forwardAuthorizationCredentials" forwards_credentials: bool = "false", "", "brokers get the credentials of clients beside their roles, for authenticateOriginalAuthData";
-    "webSocketServiceEnabled" web_sockets: bool = "false", "", "WebSockets are passed on to brokers, which have to serve them";
-    "statusFilePath" status_file_path: String = "", "file", "/status.html answers OK only while it exists; empty: always";
-    "enableProxyStatsEndpoints" has_metrics: bool = "true", "", "/metrics is served";
-    "authenticateMetricsEndpoint" guards_metrics: bool = "true", "", "with authenticationEnabled, whoever reads /metrics has to prove who he is, too";
+    "brokerServiceURL" broker_url: String = "", "url", "Brokers to which the proxy sends topic lookups: pulsar://host:6650,host:6650. If empty, the brokers registered in metadataStoreUrl are used.";
+    "brokerServiceURLTLS" broker_url_tls: String = "", "url", "Brokers to which the proxy sends topic lookups if tlsEnabledWithBroker is true: pulsar+ssl://host:6651. If empty, the brokers registered in metadataStoreUrl are used.";
+    "brokerWebServiceURL" broker_web_url: String = "", "url", "Brokers to which the proxy forwards HTTP requests: http://host:8080,host:8080. If empty, the brokers registered in metadataStoreUrl are used.";
+    "brokerWebServiceURLTLS" broker_web_url_tls: String = "", "url", "Brokers to which the proxy forwards HTTP requests if tlsEnabledWithBroker is true: https://host:8443. If empty, the brokers registered in metadataStoreUrl are used.";
+    "metadataStoreUrl" metadata_store_url: String = "", "url", "URL of the metadata store in which the brokers register: zk:host:2181 or etcd:http://host:2379. If empty, the proxy learns of brokers from the responses of other brokers.";
+    "zookeeperServers" zookeeper_servers: String = "", "host:port,…", "ZooKeeper servers in which the brokers register. Legacy form of metadataStoreUrl.";
+    "metadataStoreSessionTimeoutMillis" session_timeout_ms: AtLeastOne = "30000", "ms", "Timeout of the proxy's session with the metadata store.";
+    "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "File with the TLS certificates and credentials for the metadata store: YAML for etcd, client properties for ZooKeeper.";
+    "tlsEnabledWithBroker" tls_with_brokers: Switch = "", "", "If true, the proxy connects to brokers over TLS only.";
+    "brokerProxyAllowedHostNames" allowed_hosts: Hosts = "*", "names", "Comma-separated host names of the brokers to which the proxy may connect clients. `*` matches any text.";
+    "brokerProxyAllowedIPAddresses" allowed_networks: Networks = "*", "addresses", "Comma-separated IP addresses of the brokers to which the proxy may connect clients, checked after DNS resolution: `10.0.0.5`, `10.0.0.0/8` or `10.1.*.*`.";
+    "brokerProxyAllowedTargetPorts" allowed_ports: PortRanges = "*", "ports", "Broker ports to which the proxy may connect clients: `6650,6651` or `6650-6660`.";
+    "brokerProxyConnectTimeoutMs" connect_timeout_ms: AtLeastOne = "10000", "ms", "Timeout for the proxy's connection to a broker. The same time is allowed again for the handshake.";
+    "httpProxyTimeout" http_timeout_ms: AtLeastOne = "300000", "ms", "Timeout for the start of a broker's HTTP response, and for each further chunk of it.";
+    "bindAddress" bind_address: BindAddress = "0.0.0.0", "address", "Address on which the proxy listens.";
+    "servicePort" service_port: u16 = "6650", "port", "Port of the proxy for Pulsar's binary protocol. 0 picks a free port.";
+    "servicePortTls" service_port_tls: OptionalPort = "", "port", "Port of the proxy for Pulsar's binary protocol over TLS. If empty, there is no TLS port. Set `servicePort=` as well to close the plaintext port.";
+    "webServicePort" web_service_port: u16 = "8080", "port", "HTTP port of the proxy for the brokers' admin REST API and for its own status and metrics. 0 picks a free port.";
+    "tlsEnabledInProxy" tls_enabled: bool = "false", "", "Legacy switch for TLS on the proxy. Set servicePortTls and webServicePortTls instead.";
+    "numIOThreads" threads: u32 = "0", "threads", "Number of threads that relay binary-protocol connections. 0 means one per core.";
+    "maxConcurrentInboundConnections" max_connections: u32 = "10000", "connections", "Maximum number of binary-protocol connections to the proxy. 0 means no limit.";
+    "maxConcurrentInboundConnectionsPerIp" max_connections_per_ip: u32 = "0", "connections", "Maximum number of binary-protocol connections to the proxy from one IP address. 0 means no limit.";
+    "maxConcurrentLookupRequests" max_lookups: AtLeastOne = "50000", "lookups", "Maximum number of lookups in the proxy that wait for a broker's response. A large lookup counts once per KiB.";
+    "forwardAuthorizationCredentials" forwards_credentials: bool = "false", "", "Forward each client's credentials to the broker along with its role, as brokers with authenticateOriginalAuthData require.";
+    "webSocketServiceEnabled" web_sockets: bool = "false", "", "Forward WebSocket connections to the brokers, which must have WebSockets enabled.";
+    "statusFilePath" status_file_path: String = "", "file", "File that must exist for the /status.html health check to return OK. If empty, it always returns OK.";
+    "enableProxyStatsEndpoints" has_metrics: bool = "true", "", "Serve the proxy's Prometheus metrics at /metrics.";
+    "authenticateMetricsEndpoint" guards_metrics: bool = "true", "", "Require authentication for /metrics as well, if authenticationEnabled is true.";
 }
 
-/// Of the tables that a proxy shares with brokers.
+/// The keys in the shared tables that a proxy does not use.
 const OF_BROKERS_ONLY: &[&str] = &[
     "brokerMaxNameSize",
     "brokerMaxPropertiesSize",
@@ -51,7 +51,7 @@ const OF_BROKERS_ONLY: &[&str] = &[
     "authenticateOriginalAuthData",
 ];
 
-/// All keys of a proxy.
+/// Returns all keys of a proxy, each as key, default, unit and description.
 pub(crate) fn rows() -> impl Iterator<Item = [&'static str; 4]> {
     let shared = [Between::rows(), Tls::rows(), Strangers::rows(), Identity::rows()].into_iter().flatten();
     let shared = shared.filter(|[key, ..]| !Proxy::is_known(key) && !OF_BROKERS_ONLY.contains(key));
@@ -59,7 +59,7 @@ pub(crate) fn rows() -> impl Iterator<Item = [&'static str; 4]> {
 }
 
 impl Proxy {
-    /// Of the binary protocol and of HTTP. `None`: there is only the one for TLS.
+    /// Returns the plaintext ports for the binary protocol and for HTTP. `None` means that only the TLS port is open.
     pub fn clear_ports(&self, values: &Values) -> [Option<u16>; 2] {
         [("servicePort", self.service_port), ("webServicePort", self.web_service_port)]
             .map(|(key, port)| (!values.closes_port(key)).then_some(port))

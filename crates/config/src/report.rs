@@ -1,4 +1,4 @@
-//! What operators are told about keys: the values in force, what is amiss with them, what a key means.
+//! The output of `hulse config`: the effective values, warnings about them, and the description of a key.
 
 use clap::ValueEnum as _;
 
@@ -8,7 +8,8 @@ use super::{
 };
 
 impl Values {
-    /// Lines of a properties file: the keys that take effect, under a comment that names their source. Secrets are hidden.
+    /// Returns the effective configuration as the lines of a properties file, grouped under comments that name each
+    /// source. Secrets are hidden.
     pub fn in_force(&self, with_defaults: bool) -> Vec<String> {
         let mut found = Vec::new();
         for [key, default, ..] in self.of.rows() {
@@ -29,27 +30,30 @@ impl Values {
         lines
     }
 
-    /// An empty port in clear text is no port, if there is one for TLS.
+    /// Returns whether the plaintext port `key` is disabled: it is set to an empty value, and the matching TLS port is
+    /// set.
     pub(crate) fn closes_port(&self, key: &str) -> bool {
         self.text(key) == Some("") && self.text(&format!("{key}Tls")).is_some_and(|port| !port.is_empty())
     }
 
-    /// A line for each value that was probably not meant as it is read. It stays so, because the original reads it so, too.
+    /// Returns a warning for each value that contains a comment or is quoted. The value is used as written, because
+    /// Pulsar does the same.
     pub fn doubts(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| self.of.acts_on(key)) {
             if text.split_whitespace().any(|word| word.starts_with('#')) {
                 lines.push(format!(
-                    "{key} ({source}) has `#` and what follows in its value: a comment needs a line of its own"
+                    "{key} ({source}) has `#` and the text after it in its value: put comments on their own line"
                 ));
             } else if ['"', '\''].iter().any(|quote| text.starts_with(*quote) && text.ends_with(*quote)) {
-                lines.push(format!("{key} ({source}) has the quotes in its value: leave them out"));
+                lines.push(format!("{key} ({source}) has quotes as part of its value: remove them"));
             }
         }
         lines
     }
 
-    /// A line for each key that the process would warn of. Values are not told: that of a mistyped key may be a secret.
+    /// Returns the warnings that the process would log at startup. They omit values, because the value of a mistyped
+    /// key may be a secret.
     pub fn warnings(&self) -> Vec<String> {
         if self.of == Of::Bookie {
             let line = |(key, _, absent)| match absent {
@@ -65,7 +69,7 @@ impl Values {
     }
 }
 
-/// What a key means to each process. The error: there is no such key.
+/// Describes what a key means to each kind of process. Returns an error message if the key is unknown.
 pub fn explain(key: &str) -> Result<String, String> {
     let mut meanings: Vec<(Vec<&str>, String)> = Vec::new();
     for of in Of::value_variants() {
@@ -75,7 +79,7 @@ pub fn explain(key: &str) -> Result<String, String> {
             text += &format!("\n    unit: {unit}");
         }
         if matches!(of, Of::Standalone | Of::Broker) && CHANGING.contains(&key) {
-            text += "\n    may change while it runs: hulse admin brokers update-dynamic-config";
+            text += "\n    can be changed at runtime: hulse admin brokers update-dynamic-config";
         }
         match meanings.iter_mut().find(|(_, known)| *known == text) {
             Some((processes, _)) => processes.push(of.name()),
@@ -90,7 +94,7 @@ pub fn explain(key: &str) -> Result<String, String> {
         return Err(no_such_key(key, original::nearest(key)));
     }
     Ok(match protection::refusal(key, "anything", |_| false) {
-        Some(refusal) => format!("{key}\n  no process starts with it: {}", refusal.why),
+        Some(refusal) => format!("{key}\n  prevents startup if set: {}", refusal.why),
         None => format!("{key}\n  has no effect: {}", why_absent(key)),
     })
 }
@@ -98,23 +102,23 @@ pub fn explain(key: &str) -> Result<String, String> {
 fn why_absent(key: &str) -> String {
     let others: Vec<&str> = Of::value_variants().iter().filter(|of| of.acts_on(key)).map(|of| of.name()).collect();
     if !others.is_empty() {
-        return format!("it is a key of `hulse {}`", others.join("`, `hulse "));
+        return format!("it is used only by `hulse {}`", others.join("`, `hulse "));
     }
     let of_bookies = match bookie_absent::of(key, "") {
         Absent::Needless(bookie_absent::OF_OTHERS) | Absent::Unknown(_) => None,
         Absent::Needless(why) | Absent::NotThere(why) => Some(why),
     };
-    of_bookies.or(broker_absent::why(key)).unwrap_or("this version has no such setting").to_owned()
+    of_bookies.or(broker_absent::why(key)).unwrap_or("this version of Hulse does not support the key").to_owned()
 }
 
 fn no_such_key(key: &str, meant: Option<&str>) -> String {
     match meant {
-        Some(meant) => format!("there is no key {key}; is {meant} meant?"),
-        None => format!("there is no key {key}"),
+        Some(meant) => format!("unknown key {key}; did you mean {meant}?"),
+        None => format!("unknown key {key}"),
     }
 }
 
-/// So that a properties file with this value is read as it.
+/// Escapes a value so that a properties file parser reads it back unchanged.
 fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\").replace('\n', "\\n").replace('\r', "\\r")
 }
@@ -166,12 +170,12 @@ mod tests {
     fn what_keys_mean() {
         for (key, expected) in [
             ("allowAutoTopicCreation", Ok("standalone, broker: ")),
-            ("allowAutoTopicCreation", Ok("may change while it runs")),
+            ("allowAutoTopicCreation", Ok("can be changed at runtime")),
             ("bookiePort", Ok("default: 3181")),
             ("loadBalancerSheddingEnabled", Ok("has no effect: there is no load balancing")),
             ("dbStorage_rocksDB_numLevels", Ok("there is no RocksDB")),
-            ("tlsEnabledWithKeyStore", Ok("no process starts with it: key stores")),
-            ("bookiePrt", Err("there is no key bookiePrt; is bookiePort meant?")),
+            ("tlsEnabledWithKeyStore", Ok("prevents startup if set: key stores")),
+            ("bookiePrt", Err("unknown key bookiePrt; did you mean bookiePort?")),
         ] {
             match (explain(key), expected) {
                 (Ok(text), Ok(part)) | (Err(text), Err(part)) => assert!(text.contains(part), "{text}"),
@@ -179,7 +183,7 @@ mod tests {
             }
         }
         let warnings = values(Of::Broker, &["bookiePort=1"]).warnings();
-        assert_eq!(warnings, ["bookiePort has no effect: it is a key of `hulse bookie`"]);
+        assert_eq!(warnings, ["bookiePort has no effect: it is used only by `hulse bookie`"]);
     }
 
     #[test]
@@ -200,8 +204,8 @@ mod tests {
         let [standalone, broker] = [Of::Standalone, Of::Broker].map(Of::rows);
         let (both, alone): (Vec<_>, Vec<_>) = standalone.into_iter().partition(|row| broker.contains(row));
         let clustered = broker.into_iter().filter(|row| !both.contains(row)).collect();
-        let mut page = "# Configuration keys\n\nEvery key that takes effect, generated from the tables in the code. \
-            [Configuration](configuration.md) says where values come from.\nKeys marked with ↻ may change while a broker runs \
+        let mut page = "# Configuration keys\n\nThis page lists every configuration key that Hulse supports. It is generated from the source code. \
+            [Configuration](configuration.md) explains how to set keys.\nKeys marked with ↻ can be changed while a broker runs \
             (`hulse admin brokers update-dynamic-config`).\n"
             .to_owned();
         for (title, rows, changing) in [
@@ -211,7 +215,7 @@ mod tests {
             ("`hulse bookie` and `hulse autorecovery`", Of::Bookie.rows(), &[]),
             ("`hulse proxy`", Of::Proxy.rows(), &[]),
         ] {
-            page += &format!("\n## {title}\n\n| key | default | unit | meaning |\n|--|--|--|--|\n");
+            page += &format!("\n## {title}\n\n| Key | Default | Unit | Description |\n|--|--|--|--|\n");
             for [key, default, unit, meaning] in rows {
                 let mark = if changing.contains(&key) { " ↻" } else { "" };
                 let default = if default.is_empty() { String::new() } else { format!("`{default}`") };

@@ -1,4 +1,4 @@
-//! From published keys to the typed settings of each room.
+//! Converts the parsed configuration keys into the typed settings of the broker, managed-ledger and bookie crates.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::keys::{InactiveTopicMode, Listeners, TopicKind};
 use super::{ConfigError, Serving, Standalone};
 use crate::memory::Budget;
 
-/// `None` where the original writes 0 for "no limit".
+/// Converts a limit for which Pulsar uses 0 as "no limit": 0 becomes `None`.
 pub fn limit(number: u32) -> Option<u32> {
     (number > 0).then_some(number)
 }
@@ -27,7 +27,8 @@ fn minutes(number: u32) -> Duration {
     Duration::from_secs(u64::from(number) * 60)
 }
 
-/// The address that clients are told who ask for none by name. `None`: that of the process.
+/// Returns the advertised listener for clients that name none. `None` means that the process's own address is
+/// advertised.
 pub fn first_listener(keys: &Serving) -> Result<Option<&Listener>, ConfigError> {
     let Listeners { by_name, first } = &keys.advertised_listeners;
     match (keys.internal_listener_name.as_str(), first) {
@@ -37,7 +38,7 @@ pub fn first_listener(keys: &Serving) -> Result<Option<&Listener>, ConfigError> 
     }
 }
 
-/// Cluster, names and addresses are the process's to say.
+/// Builds the broker's settings. The caller fills in the cluster name and the broker's own names and addresses.
 pub fn broker_config(keys: &Serving, budget: &Budget) -> BrokerConfig {
     BrokerConfig {
         listeners: keys.advertised_listeners.by_name.clone(),
@@ -183,6 +184,7 @@ fn backlog_quota(keys: &Serving) -> broker::door::BacklogQuota {
     }
 }
 
+/// Builds the segment compaction settings for the bookie embedded in `hulse standalone`.
 pub fn compaction_config(keys: &Standalone, budget: &Budget) -> CompactionConfig {
     CompactionConfig {
         minor: Rewriting::from_keys(
@@ -206,6 +208,7 @@ pub fn compaction_config(keys: &Standalone, budget: &Budget) -> CompactionConfig
     }
 }
 
+/// Builds the default managed ledger settings: rollover, retention and cursor persistence.
 pub fn managed_ledger_config(keys: &Serving) -> ManagedLedgerConfig {
     let rate = keys.managed_ledger_default_mark_delete_rate_limit;
     ManagedLedgerConfig {

@@ -1,13 +1,13 @@
-//! Which configuration keys hold secrets: their values are never shown, wherever keys are listed or told.
+//! Decides which configuration keys hold secrets. Their values are hidden wherever keys are listed or logged.
 
-/// What stands for a secret.
+/// The placeholder that is shown instead of a secret.
 const HIDDEN: &str = "****";
 
-/// Parts of names that speak of secrets, in lower case.
+/// Lower-case substrings of key names that suggest a secret.
 const SMELLS: &[&str] =
     &["password", "passwd", "secret", "token", "credential", "key", "params", "parameters", "authconf"];
 
-/// Names that sound so, and whose values are none: files, classes, numbers, rules.
+/// Keys that contain such a substring but whose values are not secret: file paths, class names, numbers and rules.
 const HARMLESS: &[&str] = &[
     "bookkeeperClientAuthenticationParametersName",
     "bookkeeperTLSKeyFilePath",
@@ -54,13 +54,14 @@ const HARMLESS: &[&str] = &[
     "topicCompactionRetainNullKey",
 ];
 
-/// Also of keys that nobody here has heard of: in doubt it is one.
+/// Returns whether the value of `key` must be hidden. This also covers unknown keys: in case of doubt, a value is
+/// secret.
 pub fn is_secret(key: &str) -> bool {
     let name = key.to_lowercase();
     SMELLS.iter().any(|part| name.contains(part)) && !HARMLESS.contains(&key)
 }
 
-/// The value as others may see it.
+/// Returns the value for display: a placeholder if it is a secret, otherwise the value itself.
 pub(crate) fn shown<'a>(key: &str, value: &'a str) -> &'a str {
     if value.is_empty() || !is_secret(key) { value } else { HIDDEN }
 }
@@ -92,7 +93,7 @@ mod tests {
         }
     }
 
-    /// Every key that a process knows gets a value that must not be seen, if it takes it.
+    /// Sets every known secret key and checks that no listing of keys shows the value.
     #[test]
     fn no_list_of_keys_shows_one() {
         const SECRET: &str = "geheim";
@@ -108,7 +109,7 @@ mod tests {
         let shown = [Cluster::parse(&values).unwrap().runtime, guard.keys.runtime].concat();
         assert!(shown.contains(&("managedLedgerPassword", HIDDEN.to_owned())));
         assert!(shown.iter().all(|(_, value)| !value.contains(SECRET)), "{shown:?}");
-        // What they show is parsed again when settings change.
+        // The displayed values of these keys are parsed again when dynamic settings change, so none may be hidden.
         assert!(Serving::rows().iter().all(|row| !is_secret(row[0])));
     }
 
