@@ -1,6 +1,8 @@
-//! The log of what transactions have acknowledged on one subscription: a managed ledger beside the topic's, with a task of its own.
+//! The pending-ack log of one subscription: a separate managed ledger that records transactional acknowledgements,
+//! served by its own task.
 //!
-//! A shell. The topic gives [`Order`]s and hears [`News`]; what they mean is decided in `topic::pending_acks`.
+//! This module is the I/O driver. The topic sends it [`AckLogCommand`]s and receives [`AckLogEvent`]s; the decisions
+//! are made in `topic::pending_acks`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,29 +30,33 @@ use crate::mailbox::Reply;
 use crate::stats::LogStats;
 use crate::topic::log_stats;
 
-/// The property of a log that names its topic. The name of the log does not: subscription `b-c` of topic `a` and subscription `c`
-/// of topic `a-b` have the same.
+/// The managed ledger property that names the log's topic. The log's name is ambiguous: subscription `b-c` of topic `a`
+/// and subscription `c` of topic `a-b` produce the same name.
 const TOPIC_PROPERTY: &str = "hulse.topic";
 
 const READ: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
 
-/// For the shard to run. It ends at once, without closing anything, when nobody can give orders any more.
+/// The task of one pending-ack log, which the shard spawns. When the command channel is dropped, the task ends
+/// immediately without closing the log.
 pub(crate) struct AckLog {
     pub topic: TopicName,
     pub subscription: Arc<str>,
-    /// Of the topic.
+    /// The topic's managed ledger configuration.
     pub config: ManagedLedgerConfig,
-    /// It may hold something, so opening it is never given up.
+    /// Whether the log already exists. It may then contain acknowledgements, so opening it is retried indefinitely.
     pub exists: bool,
     pub now: Now,
-    /// Bounded by the topic, which refuses acknowledgements when too many are under way.
+    /// Commands from the topic. The topic bounds this channel by rejecting acknowledgements when too many are in
+    /// flight.
     pub orders: mpsc::UnboundedReceiver<(Now, Order)>,
 }
 
+/// A command from the topic to the log's task.
 pub(crate) enum Order {
-    /// Answered by [`News::Written`], in order.
+    /// Appends a record. Answered by [`AckLogEvent::Written`], in order.
     Write(Record),
-    /// These records are not needed, nor any up to `through`. With a token [`News::Forgotten`] answers.
+    /// Marks `records`, and all records up to `through`, as no longer needed. Answered by [`AckLogEvent::Forgotten`] if
+    /// a token is given.
     Forget {
         records: Vec<Position>,
         through: Position,
@@ -62,20 +68,21 @@ pub(crate) enum Order {
     Delete,
 }
 
+/// A notification from the log's task to the topic.
 pub(crate) enum News {
-    /// With the entries that are needed, oldest first.
+    /// The log is open. Carries the entries that are still needed, oldest first.
     Opened(Vec<(Position, Vec<Record>)>),
     CannotOpen(BrokerError),
-    /// After an error nobody knows whether the record is there.
+    /// The result of a write. After an error it is unknown whether the record was stored.
     Written(Result<Position, BrokerError>),
     Forgotten(u64, Result<(), BrokerError>),
-    /// Somebody else has opened it.
+    /// Another broker has opened the log.
     Fenced,
-    /// The last news.
+    /// The task has ended; no event follows.
     Ended,
 }
 
-/// Those of the topic's cursors that have such a log.
+/// Returns the names of the topic's cursors that have a pending-ack log.
 pub(crate) async fn find(context: &Context, topic: &TopicName, of: &ManagedLedger) -> Result<Vec<String>, OpenError> {
     let look = async |name: &str| {
         let found = whose(context, topic, name).await?;
@@ -84,7 +91,7 @@ pub(crate) async fn find(context: &Context, topic: &TopicName, of: &ManagedLedge
     Ok(try_join_all(of.cursors().map(|(_, name)| look(name))).await?.into_iter().flatten().collect())
 }
 
-/// Deletes a log that is not open. One that stays holds only what open transactions have acknowledged.
+/// Deletes a log that is not open. A log that cannot be deleted contains only acknowledgements of open transactions.
 pub(crate) async fn delete(context: &Context, topic: &TopicName, subscription: &str) {
     let deleted = async {
         match whose(context, topic, subscription).await? {
@@ -93,7 +100,7 @@ pub(crate) async fn delete(context: &Context, topic: &TopicName, subscription: &
         }
     };
     if let Err(error) = deleted.await {
-        tracing::warn!(%topic, subscription, error = %Chain(&error), "cannot delete the log of pending acknowledgements; it stays as garbage");
+        tracing::warn!(%topic, subscription, error = %Chain(&error), "cannot delete the pending-ack log; it remains in storage");
     }
 }
 
@@ -101,6 +108,7 @@ fn name_of(topic: &TopicName, subscription: &str) -> String {
     format!("{}-{}{NAME_SUFFIX}", topic.managed_ledger_name(), encode_form(subscription))
 }
 
+/// Which topic a stored log with the expected name belongs to.
 #[derive(PartialEq, Eq)]
 enum Whose {
     Nobodys,
@@ -110,17 +118,17 @@ enum Whose {
 
 async fn whose(context: &Context, topic: &TopicName, subscription: &str) -> Result<Whose, OpenError> {
     let stored = match ManagedLedger::stored(&*context.metadata, &name_of(topic, subscription)).await {
-        // The subscription's name just fits into a path, and that of its log does not.
+        // The subscription's name just fits in a metadata path, but the longer name of its log does not.
         Err(OpenError::Metadata { source, .. }) if source.is_invalid_path() => None,
         stored => stored?,
     };
     let Some(stored) = stored else { return Ok(Whose::Nobodys) };
-    // The original names none.
+    // Logs written by Pulsar do not have this property.
     let named = stored.info.properties.iter().find(|property| property.key == TOPIC_PROPERTY);
     Ok(if named.is_none_or(|named| named.value == topic.as_str()) { Whose::Own } else { Whose::Others })
 }
 
-/// What becomes of a log when its task ends.
+/// What happens to the log when its task ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Then {
     Keep,
@@ -129,7 +137,7 @@ enum Then {
 
 impl AckLog {
     pub(crate) async fn run(mut self, context: Context, tell: impl Fn(News)) {
-        // Nobody reads what is written.
+        // Written entries are not read back, so caching them is useless.
         let context = Context { cache: Arc::new(CacheBudget::new(0)), ..context };
         let mut backoff = Backoff::default();
         let then = loop {
@@ -142,7 +150,7 @@ impl AckLog {
                 break Then::Keep;
             }
             tracing::error!(topic = %self.topic, subscription = %self.subscription, %error,
-                "cannot read what transactions have acknowledged: the subscription waits, trying again");
+                "cannot open the pending-ack log; dispatch on the subscription is paused, retrying");
             backoff.failed(self.now.monotonic_ms);
             if let Some(then) = self.rest(backoff, &error).await {
                 break then;
@@ -158,7 +166,7 @@ impl AckLog {
         let name = name_of(&self.topic, &self.subscription);
         let found = whose(context, &self.topic, &self.subscription).await.map_err(|error| failed(&name, &error))?;
         if found == Whose::Others {
-            let message = format!("the log `{name}` is that of another topic: give the subscription another name");
+            let message = format!("pending-ack log `{name}` belongs to another topic: give the subscription another name");
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         }
         let config =
@@ -177,7 +185,7 @@ impl AckLog {
         Ok((log, cursor))
     }
 
-    /// `None`: it is time for another attempt to open it.
+    /// Handles commands until the backoff has elapsed. Returns `None` when it is time to retry opening the log.
     async fn rest(&mut self, backoff: Backoff, error: &BrokerError) -> Option<Then> {
         while !backoff.is_due(self.now.monotonic_ms) {
             let Some((now, order)) = self.orders.recv().await else { return Some(Then::Keep) };
@@ -187,7 +195,7 @@ impl AckLog {
                 Order::Delete => return Some(Then::Delete),
                 Order::Stats(reply) => drop(reply.send(Err(error.clone()))),
                 Order::Tick => {}
-                Order::Write(_) | Order::Forget { .. } => unreachable!("these follow the news that it is open"),
+                Order::Write(_) | Order::Forget { .. } => unreachable!("these commands are sent only after the `Opened` event"),
             }
         }
         None
@@ -196,7 +204,7 @@ impl AckLog {
     async fn serve(&mut self, mut log: Driven, cursor: CursorId, tell: &impl Fn(News)) -> Then {
         let mut closing = None;
         loop {
-            // Answers first: somebody waits for them. Neither branch loses anything when it is dropped.
+            // Results come first because clients are waiting for them. Both branches are cancel-safe.
             let next = tokio::select! {
                 biased;
                 effect = log.next() => {
@@ -211,7 +219,7 @@ impl AckLog {
                             tell(News::Fenced);
                             return Then::Keep;
                         }
-                        // What was not stored is recovered by whoever opens it next.
+                        // State that was not stored is recovered the next time the log is opened.
                         Effect::Closed { .. } => return closing.unwrap_or(Then::Keep),
                         _ => {}
                     }
@@ -229,7 +237,7 @@ impl AckLog {
                     ledger.add(now, entry, out);
                 }
                 Order::Forget { records, through, token } => {
-                    // Oldest first: the end of a transaction is never forgotten before what it held.
+                    // Oldest first, so that a transaction's end record is never dropped before its acknowledgements.
                     let later = records.into_iter().filter(|position| *position > through);
                     let mut last = Ack::Cumulative { position: through, remaining: Vec::new() };
                     for position in later {
@@ -251,14 +259,14 @@ impl AckLog {
 }
 
 fn failed(log: &str, error: &dyn std::error::Error) -> BrokerError {
-    BrokerError::new(BrokerErrorKind::Persistence, format!("cannot use the log `{log}`: {}", Chain(error)))
+    BrokerError::new(BrokerErrorKind::Persistence, format!("cannot use pending-ack log `{log}`: {}", Chain(error)))
 }
 
-/// A managed ledger with what performs its writes and tasks.
+/// A managed ledger together with the driver that performs its writes and tasks.
 struct Driven {
     ledger: ManagedLedger,
     context: Context,
-    /// Of the last order: a second old at most.
+    /// The time of the last command, at most one second old.
     now: Now,
     effects: Effects,
     answers: VecDeque<Effect>,
@@ -271,7 +279,7 @@ struct Sink(mpsc::UnboundedSender<Vec<AddDone>>);
 
 impl AddSink for Sink {
     fn added(&self, done: Vec<AddDone>) {
-        // A log that was given up waits for nothing.
+        // The receiver is gone if the log's task has ended.
         let _ = self.0.send(done);
     }
 }
@@ -283,7 +291,7 @@ impl Driven {
         Self { ledger, context, now, effects, answers, sink: Arc::new(Sink(sink)), added, tasks }
     }
 
-    /// The next effect that is an answer. Nothing is lost when this is dropped.
+    /// Performs I/O effects and returns the next effect that reports a result. Cancel-safe.
     async fn next(&mut self) -> Effect {
         loop {
             for effect in self.effects.drain(..) {
@@ -299,7 +307,7 @@ impl Driven {
             if let Some(answer) = self.answers.pop_front() {
                 return answer;
             }
-            // Tasks first, because they are few. Both keep what is not taken.
+            // Tasks come first because there are few of them. Both branches are cancel-safe.
             tokio::select! {
                 biased;
                 Some(result) = self.tasks.next() => self.ledger.on_event(self.now, Event::Finished(result), &mut self.effects),
@@ -337,7 +345,7 @@ impl Driven {
                     let behind = self.ledger.skip_lost(self.now, cursor, from, &error, &mut self.effects);
                     let behind = behind.ok_or_else(|| failed(self.ledger.name(), &error))?;
                     tracing::error!(log = self.ledger.name(), position = %from, error = %Chain(&error),
-                        "acknowledgements of transactions are lost: their messages come again (autoSkipNonRecoverableData)");
+                        "pending-ack log entries are lost; the messages they acknowledged will be redelivered (autoSkipNonRecoverableData)");
                     from = behind;
                     continue;
                 }
@@ -353,7 +361,7 @@ impl Driven {
         Ok(needed)
     }
 
-    /// None at the end.
+    /// Reads the next entries. Returns an empty vector at the end of the log.
     async fn read(&mut self, from: Position) -> Result<Vec<Entry>, ReadError> {
         match self.ledger.read(0, from, READ, &mut self.effects) {
             Read::Ready(entries) => Ok(entries),

@@ -1,10 +1,10 @@
-//! When something that failed is tried again.
+//! Exponential backoff for retrying failed operations.
 
-/// The first wait, and the longest, in milliseconds.
+/// The first and the longest retry delay, in milliseconds.
 const FIRST_MS: u64 = 1000;
 const LONGEST_MS: u64 = 30_000;
 
-/// Waits that double with each failure.
+/// A retry delay that doubles with each failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Backoff {
     wait_ms: u64,
@@ -12,7 +12,7 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// It failed (again). Times are of a monotonic clock, in milliseconds.
+    /// Records a failure and schedules the next attempt. `now_ms` is monotonic time.
     pub(crate) fn failed(&mut self, now_ms: u64) {
         self.wait_ms = (2 * self.wait_ms).clamp(FIRST_MS, LONGEST_MS);
         self.due_ms = now_ms + self.wait_ms;
@@ -22,7 +22,7 @@ impl Backoff {
         now_ms >= self.due_ms
     }
 
-    /// Nobody has tried for so long that the next failure is a new one.
+    /// Whether the last attempt was so long ago that the next failure should start a new backoff.
     pub(crate) fn is_stale(&self, now_ms: u64) -> bool {
         now_ms >= self.due_ms + 2 * LONGEST_MS
     }

@@ -1,6 +1,8 @@
-//! What a topic has done for it at the side, because it takes long: the shard runs it and brings back what came of it.
+//! Long-running work that a topic hands to its shard. The shard runs it in the background and passes the result back to
+//! the topic.
 //!
-//! [`compacting`] writes the ledger that compaction makes of a topic, [`compacted`] reads it. [`delayed`] serves delayed messages.
+//! [`compacting`] writes a topic's compacted ledger and [`compacted`] reads it. [`delayed`] does the I/O for delayed
+//! delivery.
 
 pub(crate) mod compacted;
 pub(crate) mod compacting;
@@ -14,15 +16,16 @@ use self::compacted::{Compacted, CompactedError, Portion, ReadCompacted};
 use self::compacting::{CompactingError, CompactionJob};
 use self::delayed::{DelayChore, DelayDone};
 
+/// Work that a topic asks its shard to run in the background.
 pub(crate) enum Chore {
     Delays(Box<DelayChore>),
-    /// Finds an id for a ledger, so that it can be written down before there is such a ledger.
+    /// Allocates a ledger id, so that the id can be recorded before the ledger is created.
     DrawId,
-    /// Takes long, and a thread of its own.
+    /// Compacts the topic. This is slow and runs on a thread of its own.
     Compact(Box<CompactionJob>),
     Open {
         ledger: LedgerId,
-        /// Of compaction's cursor.
+        /// The mark-delete position of the compaction cursor.
         mark_delete: Position,
     },
     Read(ReadCompacted),
@@ -31,7 +34,7 @@ pub(crate) enum Chore {
     },
 }
 
-/// What came of an [`Chore`].
+/// The result of a [`BackgroundTask`].
 pub(crate) enum ChoreDone {
     Delays(Box<DelayDone>),
     IdDrawn(Result<LedgerId, LedgerError>),

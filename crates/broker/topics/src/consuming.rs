@@ -1,4 +1,4 @@
-//! Consumers as a door sees them: what they ask for, what they acknowledge, what they hold.
+//! The consumer API that listeners use: subscribe requests, acknowledgements and the consumer handle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use crate::mailbox::{Command, ConsumerCommand, Mailbox};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::Peer;
 
+/// Pulsar's subscription types, which decide how messages are distributed among consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SubscriptionType {
     Exclusive,
@@ -24,7 +25,7 @@ pub enum SubscriptionType {
 }
 
 impl SubscriptionType {
-    /// As in statistics and messages.
+    /// The name used in statistics and error messages.
     pub fn name(self) -> &'static str {
         match self {
             SubscriptionType::Exclusive => "Exclusive",
@@ -35,18 +36,18 @@ impl SubscriptionType {
     }
 }
 
-/// How the keys of a key_shared subscription find their consumers.
+/// How the keys of a Key_Shared subscription are assigned to consumers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KeySharedMode {
-    /// The broker spreads them.
+    /// The broker distributes the hash ranges.
     #[default]
     AutoSplit,
-    /// Consumers declare what they want.
+    /// Each consumer declares its hash ranges.
     Sticky,
 }
 
 impl KeySharedMode {
-    /// As in statistics and messages.
+    /// The name used in statistics and error messages.
     pub fn name(self) -> &'static str {
         match self {
             KeySharedMode::AutoSplit => "AUTO_SPLIT",
@@ -55,37 +56,41 @@ impl KeySharedMode {
     }
 }
 
-/// The hashes of keys from `first` to `last`, both included; at most 0 to 65535.
+/// An inclusive range of key hashes within 0 to 65535.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashRange {
     pub first: i32,
     pub last: i32,
 }
 
-/// What a consumer says about keys. All consumers of a key_shared subscription have the same mode and order.
+/// A consumer's key-sharing options. All consumers of a Key_Shared subscription must agree on the mode and on
+/// out-of-order delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySharedPolicy {
     pub mode: KeySharedMode,
-    /// When a key moves to another consumer, its messages need not wait until the one before has acknowledged what it has.
+    /// When a key moves to another consumer, deliver its messages without waiting for the previous consumer's
+    /// acknowledgements.
     pub allow_out_of_order_delivery: bool,
-    /// Of [`KeySharedMode::Sticky`]; on an exclusive subscription: nothing else is delivered.
+    /// The hash ranges for [`KeySharedMode::Sticky`]. On an Exclusive subscription, only messages in these ranges are
+    /// delivered.
     pub ranges: Vec<HashRange>,
 }
 
+/// Where a new subscription starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InitialPosition {
     #[default]
     Latest,
     Earliest,
-    /// The same, but all of a topic that came into being in that time (Unix milliseconds, both ends included): for who follows
-    /// topics as they come, and has heard of it late.
+    /// Like `Latest`, but like `Earliest` if the topic was created in this period (Unix milliseconds, inclusive). This
+    /// is for pattern consumers that discover a new topic late.
     LatestUnlessCreated {
         from_ms: u64,
         until_ms: u64,
     },
 }
 
-/// A request for a consumer.
+/// A request to subscribe a consumer.
 #[derive(Clone)]
 pub struct NewConsumer {
     pub topic: TopicName,
@@ -95,20 +100,22 @@ pub struct NewConsumer {
     pub name: String,
     pub priority_level: i32,
     pub durable: bool,
-    /// Where a non-durable subscription begins: with that very entry, from which clients leave out what they do not want.
+    /// The first entry of a non-durable subscription, inclusive. Clients drop the messages of that entry they do not
+    /// want.
     pub start_at: Option<Position>,
-    /// For a new durable subscription, and for a non-durable one without (or behind) a start.
+    /// Applies to a new durable subscription, and to a non-durable one whose `start_at` is absent or beyond the end of
+    /// the topic.
     pub initial_position: InitialPosition,
-    /// Begin with what was published at most so long ago.
+    /// Start with the messages published at most this long ago.
     pub start_rollback: Option<Duration>,
     pub read_compacted: bool,
     pub force_topic_creation: bool,
     pub consumer_epoch: Option<u64>,
     pub key_shared: KeySharedPolicy,
     pub metadata: BTreeMap<String, String>,
-    /// What it must be able to read; `None`: bytes.
+    /// The schema the consumer reads with; `None` means raw bytes.
     pub schema: Option<Schema>,
-    /// It reads whatever comes and does not bind the topic to a schema.
+    /// The consumer accepts any schema and does not bind the topic to one.
     pub takes_any_schema: bool,
     pub subscription_properties: BTreeMap<String, String>,
     pub peer: Peer,
@@ -123,13 +130,14 @@ pub struct AckId {
     pub ack_set: Option<Box<[i64]>>,
 }
 
+/// An acknowledgement of individual messages, or of all messages up to one.
 #[derive(Clone, Debug)]
 pub enum Ack {
     Individual(AckIds),
     Cumulative(AckId),
 }
 
-/// Most acknowledgements carry one id: it needs no allocation.
+/// The ids of an individual acknowledgement. The common case of a single id needs no allocation.
 #[derive(Clone, Debug)]
 pub enum AckIds {
     One(AckId),
@@ -145,20 +153,22 @@ impl AckIds {
     }
 }
 
+/// An acknowledgement from a consumer, optionally with a request for a receipt.
 #[derive(Clone, Debug)]
 pub struct AckRequest {
     pub ack: Ack,
-    /// Present: an [`crate::outbound::Outgoing::AckResponse`] follows once the acknowledgement is durable.
+    /// If set, an [`crate::outbound::Outgoing::AckResponse`] follows once the acknowledgement is durable.
     pub request_id: Option<u64>,
 }
 
-/// Counts when the transaction is committed.
+/// An acknowledgement that takes effect when its transaction commits.
 #[derive(Clone, Debug)]
 pub struct TransactionalAck {
     pub id: TxnId,
     pub acks: Acks,
 }
 
+/// The messages that a consumer asks to have redelivered.
 #[derive(Clone, Debug)]
 pub enum Redeliver {
     /// Everything this consumer has not acknowledged.
@@ -166,23 +176,24 @@ pub enum Redeliver {
     Some(Vec<Position>),
 }
 
+/// The target of a seek.
 #[derive(Clone, Debug)]
 pub enum SeekTo {
     /// The entry to be dispatched next. (-1,-1): earliest; (2^63-1, 2^63-1): latest.
     Position {
         position: Position,
-        /// What of the batch there is still to be dispatched, as in [`AckId::ack_set`]; only counts where acknowledgements
-        /// of single messages of a batch are kept.
+        /// The messages of that batch still to be dispatched, encoded as in [`AckId::ack_set`]. Ignored unless batch
+        /// index acknowledgement is enabled.
         ack_set: Option<Box<[i64]>>,
     },
     /// The first message published at or after this time, in ms since the epoch.
     PublishTime(u64),
 }
 
-/// Where a subscription that is created for nobody begins.
+/// The start position and properties of a subscription that is created without a consumer.
 #[derive(Clone, Debug)]
 pub struct SubscriptionStart {
-    /// Of its first message; [`Position::EARLIEST`] and [`Position::LATEST`] are allowed.
+    /// The position of the first message; [`Position::EARLIEST`] and [`Position::LATEST`] are allowed.
     pub position: Position,
     pub properties: BTreeMap<String, String>,
 }
@@ -190,7 +201,7 @@ pub struct SubscriptionStart {
 /// Which messages of a subscription are to expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// Published before that; zero: none.
+    /// Messages published longer ago than this. Zero expires nothing.
     OlderThan(Duration),
     /// Up to and including this entry.
     Through(Position),
@@ -220,7 +231,7 @@ pub struct ConsumerHandle {
     pub mailbox: Arc<Mailbox>,
     pub topic: u64,
     pub consumer: u64,
-    /// The client's.
+    /// The id that the client chose for the consumer.
     pub consumer_id: u64,
     pub outbox: Arc<Outbox>,
     pub closed: bool,
@@ -245,19 +256,20 @@ impl ConsumerHandle {
         self.post(ConsumerCommand::Flow(permits));
     }
 
+    /// Acknowledges messages without waiting. A requested receipt arrives through the outbox.
     pub fn ack(&self, request: AckRequest) {
         let AckRequest { ack, request_id } = request;
         let receipt = request_id.map(|request_id| AckReceipt::new(self.consumer_id, request_id, &self.outbox));
         self.post(ConsumerCommand::Ack(ack, receipt));
     }
 
-    /// With a `request_id` it is answered as [`AckRequest::request_id`] says.
+    /// Acknowledges messages in a transaction. `request_id` works like [`AckRequest::request_id`].
     pub fn ack_in_transaction(&self, ack: TransactionalAck, request_id: Option<u64>) {
         let receipt = request_id.map(|request_id| AckReceipt::new(self.consumer_id, request_id, &self.outbox));
         self.post(ConsumerCommand::AckInTransaction(Box::new(ack), receipt));
     }
 
-    /// Asks for messages again. `epoch`: echoed in what is dispatched from now on.
+    /// Requests redelivery. `epoch` is echoed in the messages dispatched from now on.
     pub fn redeliver(&self, what: Redeliver, epoch: Option<u64>) {
         self.post(ConsumerCommand::Redeliver(what, epoch));
     }
@@ -272,15 +284,18 @@ impl ConsumerHandle {
         self.ask(|reply| ConsumerCommand::Seek { to, reply }).await
     }
 
+    /// Returns the id of the last message that this consumer can receive.
     pub async fn last_message_id(&self) -> Result<LastMessageId, BrokerError> {
         self.ask(|reply| ConsumerCommand::LastMessageId { reply }).await
     }
 
+    /// Returns the consumer's statistics and its subscription's backlog.
     pub async fn stats(&self) -> Result<ConsumerSnapshot, BrokerError> {
         self.ask(|reply| ConsumerCommand::Stats { reply }).await
     }
 
-    /// Returns when the consumer has left its subscription; what it had not acknowledged goes to others.
+    /// Returns when the consumer has left its subscription. Its unacknowledged messages are redelivered to other
+    /// consumers.
     pub async fn close(mut self) {
         self.closed = true;
         let (reply, done) = oneshot::channel();

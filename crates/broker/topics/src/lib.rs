@@ -1,9 +1,49 @@
-//! Topics: who may write to them, and who gets what is in them.
+//! Topics with their producers, subscriptions and dispatch, and the shard threads that own them.
 //!
-//! Lives here: the shards that own topics ([`start_shard`]), topics with their producers, subscriptions and dispatchers,
-//! statistics, the way to connections ([`Outbox`]). Must never know: who owns which topic, command frames, HTTP, files.
-//! Read first: [`mailbox`] (what is asked of a shard), then `shard`, `topic`, `subscription`.
-//! Tests: beside the cores; through the doors in `broker` and `native`.
+//! The crate contains the shards ([`start_shard`]), the topic and subscription state machines, their statistics, and
+//! the queue from the shards to each connection ([`Outbox`]). It must not depend on bundle ownership, protocol frames,
+//! HTTP or files. Read [`mailbox`] first (the commands a shard accepts), then `shard`, `topic` and `subscription`. Unit
+//! tests are next to the state machines; end-to-end tests are in the `broker` and `pulsar-listener` crates.
+//!
+//! A *shard* is one thread that owns many topics. In each *loop iteration* it drains its mailbox, passes the commands
+//! to its topics, performs their effects and flushes their output to the connections. Topics, producers and consumers
+//! are addressed by a *key*: a number that is unique in the shard.
+//!
+//! # Invariants
+//!
+//! - A send receipt is sent only after the entry is durable. A producer gets its receipts in the order of its sends.
+//! - A message whose acknowledgement receipt was sent is never delivered again on that subscription.
+//! - A request for an acknowledgement receipt is always answered, even if the consumer or the topic is gone.
+//! - A transaction commit on a subscription is confirmed when its record, the subscription's cursor and the cursor of
+//!   the pending-ack log are durable, in this order.
+//! - On a Key_Shared subscription, messages of one key are never unacknowledged at two consumers, and none is sent
+//!   before an earlier message of its key, unless the consumers allow out-of-order delivery.
+//! - The compaction cursor references a compacted ledger from before the ledger is created until after it is deleted.
+//!   The topic is trimmed only up to the end of a durably referenced compacted ledger, unless it is truncated.
+//! - No two topics share a lock on the hot path.
+//!
+//! # Where to start
+//!
+//! | To change | Start in |
+//! |---|---|
+//! | what a shard needs from its thread | [`ShardRuntime`] |
+//! | how often topics are ticked | `shard::rounds` |
+//! | what clients are told when a broker stops or a topic moves | `shard::ServiceState`, `moves` |
+//! | how much memory slow consumers may hold | `outbound` |
+//! | which consumer gets which message | `subscription::consumers`, `topic::dispatch` |
+//! | the active consumer of a Failover subscription | `subscription::failover` |
+//! | Key_Shared assignment and ordering | `subscription::{selector, keyed, by_key, replay}` |
+//! | delayed delivery | `subscription::delayed`, `topic::delayed`, `background_tasks::delayed` |
+//! | exclusive producers | `topic::publishing::access` |
+//! | deduplication, compaction, visibility of transactional messages | `topic::followers` |
+//! | transactional acknowledgements | `topic::pending_acks`, `ack_log` |
+//! | acknowledge, seek, skip; peek | `topic::positions`; `topic::peeks` |
+//! | message expiry, topic termination | `topic::expiry`, `topic::termination` |
+//! | rate limits | `topic::throttling` |
+//! | backlog quotas | `topic::backlog_quota`, `topic::quota_checks` |
+//! | deletion of inactive topics and subscriptions | `topic::idleness`, `topic::unused_subscriptions` |
+//! | persistent versus non-persistent storage | `topic::log` |
+//! | retry delays | `backoff` |
 
 pub mod mailbox;
 pub mod stats;

@@ -1,4 +1,4 @@
-//! The one way into a shard.
+//! A shard's mailbox and the commands it accepts. All requests reach a shard this way.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -24,25 +24,28 @@ use crate::stats::{
     BufferStats, LogStats, MessageState, PendingAckStats, StatsDetail, Survey, TopicInternalStats, TopicStats,
 };
 
+/// The channel on which a request is answered.
 pub type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
-/// Properties of a topic to be set, or (without a value) removed.
+/// Topic properties to set, or to remove where the value is `None`.
 pub type PropertyChanges = Vec<(String, Option<String>)>;
 
 /// Starts a task on the shard's thread.
 pub type Spawn = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// Leave to open a topic: this broker owned its bundle in this term.
+/// Permission to open a topic: evidence that this broker owned the topic's bundle in ownership term `term`.
 #[derive(Clone)]
 pub struct Grant {
     pub term: u64,
-    /// Of its bundle: void when that has been unloaded.
+    /// Identifies the period for which the broker has held the bundle. The grant is invalid once the bundle is
+    /// unloaded.
     pub tenure: u64,
     pub namespace: Arc<Namespace>,
     pub policies: Arc<InForce>,
-    /// The topic may come into being.
+    /// Whether the topic may be created if it does not exist.
     pub create: bool,
 }
 
+/// A message to a shard. Numeric `topic`, `producer` and `consumer` fields are keys within that shard.
 pub enum Command {
     Publish {
         topic: u64,
@@ -54,7 +57,7 @@ pub enum Command {
         consumer: u64,
         command: ConsumerCommand,
     },
-    /// A publish that the door had no room for: it is answered in its turn, and not sent to anybody.
+    /// A publish that the listener dropped for lack of capacity. It is answered in order but not delivered.
     Dropped {
         topic: u64,
         producer: u64,
@@ -65,20 +68,20 @@ pub enum Command {
         producer: u64,
         reply: Option<oneshot::Sender<()>>,
     },
-    /// One commit's worth of answers from the bookie.
+    /// The bookie's add results for one group commit.
     Added(Vec<AddDone>),
-    /// For a topic that has to be open.
+    /// A request that needs an open topic. The topic is opened first if necessary.
     Open {
         topic: TopicName,
         grant: Grant,
         request: TopicRequest,
     },
-    /// For a topic whether it is open or not: closes it with its clients.
+    /// Closes a topic and disconnects its clients. Succeeds if the topic is not open.
     Unload {
         topic: TopicName,
         reply: Reply<()>,
     },
-    /// Full names of the open non-persistent topics of a namespace: nothing else knows of them.
+    /// Lists the full names of a namespace's open non-persistent topics, which are recorded nowhere else.
     Passing {
         namespace: NamespaceName,
         reply: oneshot::Sender<Vec<TopicName>>,
@@ -87,55 +90,56 @@ pub enum Command {
         topic: TopicName,
         reply: oneshot::Sender<bool>,
     },
-    /// Their keys.
+    /// Lists the keys of the open topics.
     OpenTopics {
         reply: oneshot::Sender<Vec<u64>>,
     },
-    /// Has to be short.
+    /// Runs a closure that inspects the open topics. It blocks the shard, so it must be short.
     Survey(Box<dyn FnOnce(&Survey<'_>) + Send>),
-    /// Looks at the backlogs of all open topics.
+    /// Checks the backlog quotas of all open topics.
     CheckQuotas {
         reply: oneshot::Sender<()>,
     },
-    /// The oldest transaction of each coordinator: what open topics have of earlier ones nobody will end.
+    /// The oldest live transaction of each coordinator. No coordinator will end earlier transactions that topics still
+    /// have open.
     OldestTransactions(Arc<[TxnId]>),
-    /// For the topics of a namespace whose policies have changed.
+    /// Applies changed namespace policies to the namespace's topics.
     Policies {
         name: NamespaceName,
         namespace: Arc<Namespace>,
         policies: Arc<InForce>,
     },
-    /// For a topic whose own policies have changed, and its partitions.
+    /// Applies changed topic policies to the topic and its partitions.
     TopicPolicies {
         topic: TopicName,
         policies: Arc<InForce>,
     },
-    /// Operators have changed some of them.
+    /// Applies changed broker settings.
     Settings(Arc<BrokerConfig>, SharedLimits),
-    /// The bundle is given back: what was granted in this tenure of it, or before, is void. Answers when its topics are closed.
+    /// Releases a bundle and invalidates its grants up to and including `tenure`. Replies when its topics are closed.
     CloseBundle {
         bundle: Bundle,
         tenure: u64,
         reply: oneshot::Sender<()>,
     },
-    /// To be posted before these are closed.
+    /// Announces that topics are about to move. Must be posted before they are closed.
     Moving {
         topics: Moving,
         end: MoveEnd,
     },
-    /// A term of ownership began: topics opened before it are closed.
+    /// A new ownership term has begun. Topics opened in earlier terms are closed.
     NewTerm {
         term: u64,
     },
-    /// The outbox has room again.
+    /// The outbox has drained and can take messages again.
     Resume {
         outbox: u64,
     },
-    /// Connections have given back memory that topics of this shard wait for.
+    /// Connections have freed outbound memory that topics of this shard are waiting for.
     Room,
     Spawn(Spawn),
-    /// Closes all topics, and opens none any more. Answers when nobody has a producer or consumer, which may be before the
-    /// topics are closed.
+    /// Closes all topics and stops opening new ones. Replies when all producers and consumers are disconnected, which
+    /// may be before the topics are closed.
     SendClientsAway {
         reply: oneshot::Sender<()>,
     },
@@ -143,7 +147,7 @@ pub enum Command {
     Stop,
 }
 
-/// What is asked of an open topic.
+/// A request to an open topic.
 pub enum TopicRequest {
     CreateProducer {
         request: Box<NewProducer>,
@@ -153,22 +157,22 @@ pub enum TopicRequest {
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
     },
-    /// The connection of the consumer that keeps one of this kind out.
+    /// Returns the connection of the consumer that prevents a consumer with this type and key policy from subscribing.
     Rival {
         subscription: String,
         sub_type: SubscriptionType,
         keys: KeySharedPolicy,
         reply: Reply<Option<Arc<Outbox>>>,
     },
-    /// Closes it with its clients.
+    /// Closes the topic and disconnects its clients.
     Close {
         reply: Reply<()>,
     },
-    /// Nothing but that it is open.
+    /// Only ensures that the topic is open.
     Touch {
         reply: Reply<()>,
     },
-    /// Nobody uses it with a type of its own, and nothing is in it.
+    /// Whether the topic is empty, has no producers, and has only consumers that accept any schema.
     IsIdle {
         reply: Reply<bool>,
     },
@@ -187,7 +191,7 @@ pub enum TopicRequest {
         start: SubscriptionStart,
         reply: Reply<()>,
     },
-    /// Of one that has to be there.
+    /// A request to an existing subscription.
     Subscription {
         name: String,
         request: SubscriptionRequest,
@@ -211,26 +215,27 @@ pub enum TopicRequest {
         kept: Kept,
         reply: Reply<()>,
     },
-    /// Nothing waits to be compacted any more; what is compacted stays.
+    /// Moves the compaction cursor past the uncompacted entries so that they can be trimmed. The compacted ledger is
+    /// kept.
     SkipUncompacted {
         reply: Reply<()>,
     },
-    /// Answers when it has begun.
+    /// Triggers compaction and replies when it has started.
     Compact {
         reply: Reply<()>,
     },
     CompactionStatus {
         reply: Reply<CompactionStatus>,
     },
-    /// Answers when it has ended here, durably. `oldest`: every transaction of this coordinator with a smaller sequence is over
-    /// everywhere.
+    /// Ends a transaction on this topic and replies when that is durable. Every transaction of the same coordinator
+    /// with a sequence number below `oldest` has ended everywhere.
     EndTransaction {
         id: TxnId,
         outcome: Outcome,
         oldest: Option<u64>,
         reply: Reply<()>,
     },
-    /// Answers when the log has been read to its end; from `from` on at least.
+    /// Returns transaction buffer statistics after reading the log to its end, starting no later than `from`.
     Transactions {
         about: Option<TxnId>,
         from: Option<Position>,
@@ -249,7 +254,7 @@ pub enum TopicRequest {
     },
 }
 
-/// How the last compaction went since the topic was opened.
+/// The status of the last compaction since the topic was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompactionStatus {
     NotRun,
@@ -258,17 +263,17 @@ pub enum CompactionStatus {
     Failed(String),
 }
 
-/// An entry by its place.
+/// Selects an entry by position or by ordinal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryChoice {
     At(Position),
-    /// Counted from 1, the oldest one.
+    /// The nth entry, where 1 is the oldest.
     Nth(u64),
-    /// Counted from 1, the newest one.
+    /// The nth entry from the end, where 1 is the newest.
     NthFromEnd(u64),
 }
 
-/// What is asked of a subscription.
+/// A request to a subscription.
 pub enum SubscriptionRequest {
     Delete {
         force: bool,
@@ -293,7 +298,7 @@ pub enum SubscriptionRequest {
         n: u64,
         reply: Reply<Option<Entry>>,
     },
-    /// The next entries at or behind `from` that are not acknowledged in whole; none at the end.
+    /// Returns the next entries at or after `from` that are not fully acknowledged; empty at the end of the topic.
     Unacked {
         from: Position,
         reply: Reply<Vec<Unacked>>,
@@ -306,7 +311,7 @@ pub enum SubscriptionRequest {
     Properties {
         reply: Reply<BTreeMap<String, String>>,
     },
-    /// As [`TopicRequest::EndTransaction`].
+    /// Like [`TopicRequest::EndTransaction`], for the transaction's acknowledgements on this subscription.
     EndTransaction {
         id: TxnId,
         outcome: Outcome,
@@ -319,28 +324,29 @@ pub enum SubscriptionRequest {
     PendingAckLog {
         reply: Reply<LogStats>,
     },
-    /// Of an entry, or of the message at `index` of a batch.
+    /// Returns the pending-ack state of an entry, or of the message at `index` in a batch.
     MessageState {
         position: Position,
         index: Option<u32>,
         reply: Reply<MessageState>,
     },
-    /// Puts these in the place of what it was created with.
+    /// Replaces the subscription's properties.
     SetProperties {
         properties: BTreeMap<String, String>,
         reply: Reply<()>,
     },
 }
 
-/// An entry of a backlog.
+/// An entry in a subscription's backlog.
 #[derive(Debug)]
 pub struct Unacked {
     pub entry: Entry,
-    /// Of a batch that is acknowledged in part: a bit for each message that is left.
+    /// For a partly acknowledged batch, one set bit for each unacknowledged message.
     pub remaining: Option<Vec<i64>>,
 }
 
 impl SubscriptionRequest {
+    /// Answers the request with `error`.
     pub fn refuse(self, error: BrokerError) {
         match self {
             SubscriptionRequest::Delete { reply, .. }
@@ -362,7 +368,7 @@ impl SubscriptionRequest {
 }
 
 impl TopicRequest {
-    /// Whether it makes sense only where messages are kept.
+    /// Whether the request makes sense only on a persistent topic.
     pub(crate) fn needs_entries(&self) -> bool {
         match self {
             TopicRequest::CreateProducer { .. }
@@ -393,8 +399,9 @@ impl TopicRequest {
         }
     }
 
+    /// Answers the request with `error`. A `Close` request succeeds instead.
     pub fn refuse(self, error: BrokerError) {
-        // Who no longer waits needs no answer.
+        // Sending fails only if the caller has stopped waiting.
         match self {
             TopicRequest::CreateProducer { reply, .. } => drop(reply.send(Err(error))),
             TopicRequest::Subscribe { reply, .. } => drop(reply.send(Err(error))),
@@ -411,7 +418,7 @@ impl TopicRequest {
             TopicRequest::Properties { reply } => drop(reply.send(Err(error))),
             TopicRequest::Transactions { reply, .. } => drop(reply.send(Err(error))),
             TopicRequest::Rival { reply, .. } => drop(reply.send(Err(error))),
-            // What cannot be opened is closed.
+            // A topic that cannot be opened is already closed.
             TopicRequest::Close { reply } => drop(reply.send(Ok(()))),
             TopicRequest::CompactionStatus { reply } => drop(reply.send(Err(error))),
             TopicRequest::Touch { reply }
@@ -426,6 +433,7 @@ impl TopicRequest {
     }
 }
 
+/// A command from one consumer; see the methods of [`ConsumerHandle`].
 pub enum ConsumerCommand {
     Flow(u32),
     Ack(Ack, Option<AckReceipt>),
@@ -438,10 +446,10 @@ pub enum ConsumerCommand {
     Close { reply: Option<oneshot::Sender<()>> },
 }
 
-/// Commands for one shard, in the order posted; taken all at once.
+/// The command queue of one shard. The shard takes all commands at once, in the order posted.
 ///
-/// Bounded by those who post: a connection stops reading its socket above its count of pending publishes and its share of
-/// the publish buffer.
+/// The senders bound the queue: a connection stops reading its socket when it exceeds its limit of pending publishes or
+/// its share of the publish buffer.
 #[derive(Default)]
 pub struct Mailbox {
     queue: Mutex<Queue>,
@@ -455,8 +463,8 @@ struct Queue {
 }
 
 impl Mailbox {
-    /// Wakes the shard only when the queue was empty: one wake-up a batch. After the shard has stopped, what is posted is
-    /// dropped, and whoever waits for a reply learns from the dropped sender.
+    /// Queues a command. The shard is woken only if the queue was empty, so there is one wake-up per batch. After the
+    /// shard has stopped, commands are dropped, and a caller waiting for a reply sees the dropped sender.
     pub fn post(&self, command: Command) {
         let was_empty = {
             let mut queue = self.queue.lock();
@@ -471,7 +479,7 @@ impl Mailbox {
         }
     }
 
-    /// Gives the shard a turn without a command.
+    /// Makes the shard run a loop iteration without a command.
     pub fn wake(&self) {
         self.notify.notify_one();
     }
@@ -483,10 +491,11 @@ impl Mailbox {
 
     /// Moves everything into the empty `batch`.
     pub fn take(&self, batch: &mut Vec<Command>) {
-        debug_assert!(batch.is_empty(), "the batch before has been worked off");
+        debug_assert!(batch.is_empty(), "the previous batch has been processed");
         std::mem::swap(&mut self.queue.lock().commands, batch);
     }
 
+    /// Drops the queued commands and all commands posted later.
     pub fn close(&self) {
         let mut queue = self.queue.lock();
         queue.closed = true;

@@ -1,28 +1,29 @@
-//! Topics that are closed to be served again at once, here or by another broker.
+//! Topic moves: a topic is closed in order to be served again immediately, by this broker or another one.
 //!
-//! Official clients wait 100 ms before they look for a topic that has closed their producer, unless they are told where it is. So they
-//! hear of the closing when the move has ended, together with the owner.
+//! When a topic closes their producer, official clients wait 100 ms before looking it up, unless they are told its
+//! owner. The close is therefore reported to them only when the move has ended, together with the new owner.
 
 use broker_types::Bundle;
 use pulsar_proto::TopicName;
 use tokio::sync::watch;
 
-/// What is about to be closed.
+/// The topics that are about to be closed for a move.
 #[derive(Clone, Debug)]
 pub enum Moving {
     Topic(TopicName),
     Bundle(Bundle),
 }
 
-/// A move lasts until this is dropped.
+/// A guard for a move in progress. Dropping it ends the move.
 #[derive(Default)]
 #[must_use]
 pub struct Move(watch::Sender<()>);
 
+/// A handle for waiting until a [`Move`] has ended.
 #[derive(Clone, Debug)]
 pub struct MoveEnd(watch::Receiver<()>);
 
-/// Why a producer was closed.
+/// Says that a producer was closed because its topic is moving.
 #[derive(Clone, Debug)]
 pub struct Moved {
     pub topic: TopicName,
@@ -30,15 +31,16 @@ pub struct Moved {
 }
 
 impl Move {
+    /// Returns a handle that resolves when this guard is dropped.
     pub fn end(&self) -> MoveEnd {
         MoveEnd(self.0.subscribe())
     }
 }
 
 impl MoveEnd {
-    /// Whether the move has succeeded or not.
+    /// Resolves when the move has ended, whether it succeeded or not.
     pub async fn reached(mut self) {
-        // Nothing is ever sent.
+        // Nothing is ever sent; this returns when the sender is dropped.
         let _ = self.0.changed().await;
     }
 }

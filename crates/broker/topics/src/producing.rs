@@ -1,4 +1,4 @@
-//! Producers as a door sees them: what they ask for, what they send, what they hold.
+//! The producer API that listeners use: creation requests, publishes and the producer handle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +11,10 @@ use tokio::sync::oneshot;
 use crate::mailbox::{Command, Mailbox};
 use crate::outbound::Outbox;
 
-/// The property of a topic that shows the messages of another: its name. This broker serves no such topic.
+/// The property of a shadow topic that names its source topic. This broker does not support shadow topics.
 pub const SHADOW_SOURCE: &str = "PULSAR.SHADOW_SOURCE";
 
+/// Pulsar's producer access modes, which decide whether other producers may use the topic at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AccessMode {
     #[default]
@@ -24,7 +25,7 @@ pub enum AccessMode {
 }
 
 impl AccessMode {
-    /// As in statistics.
+    /// The name used in statistics.
     pub fn name(self) -> &'static str {
         match self {
             AccessMode::Shared => "Shared",
@@ -35,16 +36,16 @@ impl AccessMode {
     }
 }
 
-/// Who stands behind a producer or consumer, for statistics.
+/// The client of a producer or consumer, as shown in statistics.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
-    /// `/ip:port`
+    /// The remote address, formatted as `/ip:port`.
     pub address: Arc<str>,
     pub client_version: Option<Arc<str>>,
     pub role: Option<Arc<str>>,
 }
 
-/// A request for a producer.
+/// A request to create a producer.
 pub struct NewProducer {
     pub topic: TopicName,
     pub producer_id: u64,
@@ -56,20 +57,20 @@ pub struct NewProducer {
     pub topic_epoch: Option<u64>,
     pub encrypted: bool,
     pub metadata: BTreeMap<String, String>,
-    /// Of its messages; `None`: bytes.
+    /// The schema of the producer's messages; `None` means raw bytes.
     pub schema: Option<Schema>,
     pub initial_subscription: Option<String>,
     pub supports_partial_producer: bool,
-    /// Gets the producer's name when it has to wait for its turn ([`AccessMode::WaitForExclusive`]).
+    /// Receives the producer's name if the producer is queued for exclusive access ([`AccessMode::WaitForExclusive`]).
     pub queued: Option<oneshot::Sender<String>>,
     pub peer: Peer,
     pub outbox: Arc<Outbox>,
 }
 
-/// What a topic says to [`NewProducer`].
+/// A topic's response to [`NewProducer`].
 pub enum ProducerOutcome {
     Created(ProducerHandle, ProducerCreated),
-    /// Another connection has a producer of that name, unless it has died without a word.
+    /// Another connection has a producer with that name. That connection may have died unnoticed.
     NameTaken {
         request: Box<NewProducer>,
         by: Arc<Outbox>,
@@ -81,15 +82,15 @@ pub enum ProducerOutcome {
 #[derive(Clone, Debug)]
 pub struct ProducerCreated {
     pub name: String,
-    /// Of the schema that the producer named.
+    /// The version of the producer's schema.
     pub schema_version: Option<i64>,
     /// Highest sequence id known for the name; -1 while deduplication is off.
     pub last_sequence_id: i64,
-    /// Of the newest exclusive producer that the topic has had.
+    /// The epoch of the topic's most recent exclusive producer.
     pub topic_epoch: Option<u64>,
-    /// Messages that are not encrypted are refused; the door sees to it.
+    /// The listener must reject unencrypted messages.
     pub encryption_required: bool,
-    /// The topic keeps nothing: what there is no room for may be dropped ([`ProducerHandle::drop_message`]).
+    /// The topic is non-persistent, so messages may be dropped under overload ([`ProducerHandle::drop_message`]).
     pub is_non_persistent: bool,
 }
 
@@ -105,11 +106,12 @@ pub struct Publish {
     /// CRC32C over all of `payload`.
     pub payload_crc: u32,
     pub is_chunk: bool,
-    /// Of which its metadata say that it is a message.
+    /// The transaction named in the message's metadata.
     pub transaction: Option<TxnId>,
 }
 
-/// A message to a non-persistent topic for which the door has no room, so that only its producer hears of it.
+/// A message to a non-persistent topic that the listener dropped for lack of capacity. The producer still gets a
+/// receipt.
 #[derive(Clone, Copy, Debug)]
 pub struct DroppedPublish {
     pub sequence_id: u64,
@@ -126,15 +128,16 @@ pub struct ProducerHandle {
 }
 
 impl ProducerHandle {
-    /// Posts to the owner of the topic; never blocks. Each publish is answered in order by [`crate::outbound::Outgoing::Receipt`]
-    /// or [`crate::outbound::Outgoing::SendError`]; when the broker closes the producer by itself, the ones still open are
-    /// answered before [`crate::outbound::Outgoing::CloseProducer`], and later ones not at all.
+    /// Posts a publish to the topic's shard; never blocks. Each publish is answered in order by
+    /// [`crate::outbound::Outgoing::Receipt`] or [`crate::outbound::Outgoing::SendError`]. When the broker closes the
+    /// producer, pending publishes are answered before [`crate::outbound::Outgoing::CloseProducer`], and later ones are
+    /// not answered.
     pub fn send(&self, publish: Publish) {
         self.mailbox.post(Command::Publish { topic: self.topic, producer: self.producer, publish });
     }
 
-    /// Has a message answered in its turn as if it had been sent, with a receipt that names no entry. For non-persistent
-    /// topics only.
+    /// Answers a dropped message in order, as if it had been published, with a receipt that names no entry. For
+    /// non-persistent topics only.
     pub fn drop_message(&self, publish: DroppedPublish) {
         self.mailbox.post(Command::Dropped { topic: self.topic, producer: self.producer, publish });
     }

@@ -1,8 +1,8 @@
-//! A shard: one thread that owns topics. It drains its mailbox, feeds the topics, performs their effects in the order given,
-//! and hands each connection at the end of the turn what the turn had for it.
+//! A shard: one thread that owns topics. In each loop iteration it drains its mailbox, passes the commands to the
+//! topics, performs their effects in order, and finally hands each connection its output.
 //!
-//! Time and tasks are its [`Ground`]'s: tokio's in production ([`start_shard`]), a simulator's where whole clusters are played
-//! ([`run_shard`]).
+//! The clock and task spawning come from a [`ShardRuntime`]: tokio in production ([`start_shard`]), or the cluster
+//! simulator ([`run_shard`]).
 
 mod rounds;
 
@@ -44,31 +44,31 @@ use crate::outbound::Outboxes;
 use crate::stats::Survey;
 use crate::topic::{Env, Topic, TopicLog, Turn, Window};
 
-/// How often topics hear that time passes. Nothing ticks while there are none.
+/// How often topics are ticked. A shard without topics does not tick.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What a shard stands on: a clock, and somebody who runs its tasks beside it, all on one thread.
+/// The clock and the single-threaded executor that a shard runs on.
 pub trait Ground: 'static {
     type Sleep: Future<Output = ()> + 'static;
 
     fn now(&self) -> Now;
 
-    /// Ends when so much time has passed.
+    /// Returns a future that completes after `time`.
     fn sleep(&self, time: Duration) -> Self::Sleep;
 
-    /// Lets a sleep, ended or not, begin anew.
+    /// Restarts a sleep, whether or not it has completed.
     fn sleep_again(&self, sleep: Pin<&mut Self::Sleep>, time: Duration);
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 }
 
-/// The thread's own runtime.
+/// The tokio runtime of the shard's thread.
 struct Thread;
 
 impl Ground for Thread {
     type Sleep = tokio::time::Sleep;
 
-    #[expect(clippy::disallowed_methods, reason = "the shell reads the clock for its cores")]
+    #[expect(clippy::disallowed_methods, reason = "the driver reads the clock for its state machines")]
     fn now(&self) -> Now {
         let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
         let since_start = since_start();
@@ -84,12 +84,12 @@ impl Ground for Thread {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        // Whoever needs its end has a way of his own to hear of it.
+        // A caller that needs the task's result has its own channel for it.
         drop(tokio::task::spawn_local(task));
     }
 }
 
-/// What a shard's own tasks bring back.
+/// The result of a task that the shard spawned.
 enum Arrival {
     Finished {
         topic: u64,
@@ -115,20 +115,20 @@ enum Arrival {
         subscription: Arc<str>,
         news: News,
     },
-    /// The time has come that the topic asked for.
+    /// A timer that the topic requested has fired.
     Time {
         topic: u64,
     },
 }
 
-/// What there is of a topic.
+/// The stored state of a topic that has just been opened.
 struct Stored {
     ledger: Box<ManagedLedger>,
     /// Subscriptions that have a log of pending acknowledgements.
     ack_logs: Vec<String>,
 }
 
-/// Where they bring it. Same thread, no lock.
+/// The queue of task results. It is used on one thread, so it needs no lock.
 #[derive(Default)]
 struct Arrivals {
     queue: RefCell<Vec<Arrival>>,
@@ -143,10 +143,10 @@ impl Arrivals {
 }
 
 enum Slot {
-    /// Being opened; these wait for it.
+    /// The topic is being opened; these requests wait for it.
     Loading(Vec<(Grant, TopicRequest)>),
     Open(u64),
-    /// Closed, and what it has stored is being deleted.
+    /// The topic is closed and its data is being deleted.
     Deleting,
 }
 
@@ -163,36 +163,36 @@ fn of_namespace<'a>(
     domain: Domain,
     namespace: &'a NamespaceName,
 ) -> impl Iterator<Item = (&'a TopicName, &'a mut Slot)> {
-    // Names with a cluster in them may begin alike.
+    // Names that include a cluster may have the same prefix.
     beginning_with(names, format!("{}://{}/", domain.as_str(), namespace.as_str()))
         .filter(|(name, _)| name.namespace_str() == namespace.as_str())
 }
 
-/// What the shard still does.
+/// The shard's stage of shutdown.
 enum Service {
     Full,
-    /// No topic is opened any more, and all are being closed. These are told when nobody has a producer or consumer: everybody
-    /// has heard then what became of what he sent.
+    /// No topic is opened any more, and all are being closed. The senders are notified when no producer or consumer is
+    /// left; by then every client has received the outcome of its publishes.
     Leaving(Vec<oneshot::Sender<()>>),
-    /// The same, and the shard ends with its last topic.
+    /// Like `Draining`, and the shard stops when its last topic is closed.
     Ending,
 }
 
-/// The settings for one of so many shards.
+/// Returns the settings for one of `count` shards, with the broker-wide limits divided among them.
 fn share_of(mut config: BrokerConfig, count: usize) -> BrokerConfig {
     config.compaction.memory_bytes /= count;
     config.max_concurrent_topic_loads = config.max_concurrent_topic_loads.div_ceil(count);
     config
 }
 
-/// A burst is not kept for ever.
+/// Releases the excess capacity that a burst has left in a map.
 fn shrink<K: Eq + Hash, V>(map: &mut FxHashMap<K, V>) {
     if map.capacity() > 1024 && map.len() < map.capacity() / 8 {
         map.shrink_to(2 * map.len());
     }
 }
 
-/// Adds that follow each other and are for the same bookie.
+/// A batch of consecutive adds for the same bookie.
 struct Adds {
     sink: Arc<dyn AddSink>,
     bookie: Option<Arc<dyn BookieAccess>>,
@@ -200,7 +200,7 @@ struct Adds {
 }
 
 impl Adds {
-    /// In a long turn the disk begins with so many.
+    /// In a long loop iteration, a batch of this size is sent early so that the disk can start.
     const MAX: usize = 256;
 
     fn push(&mut self, bookie: Arc<dyn BookieAccess>, op: AddOp) {
@@ -217,6 +217,7 @@ impl Adds {
         }
     }
 
+    /// Sends the batch while the shard is otherwise idle, which lets the bookie commit it on this thread.
     fn send_at_leisure(&mut self) {
         if let Some(bookie) = self.bookie.take() {
             bookie.add_all_at_leisure(self.ops.drain(..), &self.sink);
@@ -229,10 +230,10 @@ struct FailedOpening {
     backoff: Backoff,
 }
 
-/// So many topics that cannot be opened are remembered.
+/// Maximum number of topics whose failure to open is remembered.
 const MAX_FAILED: usize = 10_000;
 
-/// Topics that waited for a connection go on while fewer of them wait for what they read.
+/// Topics that waited for a connection are resumed only while fewer than this many of them have a read in flight.
 const RESUMED_READS: usize = 8;
 
 struct Shard<G> {
@@ -244,51 +245,51 @@ struct Shard<G> {
     rounds: Rounds,
     /// Adds that go to one bookie together, so that they share a commit.
     adds: Adds,
-    /// In order, so that those of a namespace, and the partitions of a topic, lie together.
+    /// Sorted by name, so that the topics of a namespace and the partitions of a topic are adjacent.
     names: BTreeMap<TopicName, Slot>,
-    /// Topics that could not be opened, and are not tried again at once: whoever asks learns why.
+    /// Topics that failed to open. Requests get the cached error until the backoff has elapsed.
     failed: FxHashMap<TopicName, FailedOpening>,
-    /// Openings that wait because enough are under way.
+    /// Topics waiting to be opened because the limit of concurrent loads is reached.
     queued: VecDeque<(TopicName, Grant)>,
     loading: usize,
     out: Outboxes,
     next_key: u64,
     /// Topics with something to dispatch.
     dirty: Vec<u64>,
-    /// Topics that were resumed one by one and wait for a read. Not beyond the next tick: bookies may hang.
+    /// Topics that were resumed one by one and have a read in flight. Cleared at every tick, because bookies may hang.
     resumed_reading: FxHashSet<u64>,
-    /// Topics whose caches hold something.
+    /// Topics whose entry caches are not empty.
     caching: Vec<u64>,
-    /// Where the windows of the caches were when those were last looked at.
+    /// The cache's eviction edge at the last sweep.
     swept: u64,
     effects: Effects,
-    /// Those that are being performed, while others come of them.
+    /// The effects being performed, while new effects are collected in `effects`.
     performing: Effects,
-    /// Of the last topic whose managed ledger has settings of its own.
+    /// The most recent managed ledger configuration that differs from the default, kept for sharing between topics.
     last_config: Option<Arc<ManagedLedgerConfig>>,
     chores: Vec<Chore>,
-    /// Topics are compacted one after the other, each with all the memory that this shard has for it.
+    /// Lets one topic be compacted at a time, with all of this shard's compaction memory.
     compacting: Rc<Semaphore>,
-    /// How many shards there are.
+    /// The number of shards in the broker.
     count: usize,
     max_unused_topics: usize,
-    /// When inactive topics were last looked for.
+    /// When inactive topics were last checked for, in monotonic milliseconds.
     inactive_checked_ms: u64,
-    /// Of what all its topics count together.
+    /// The window of the shard-wide publish latency statistics.
     window: Window,
-    /// What is left at least of a metadata session when this process falls silent.
+    /// The minimum remaining lifetime of the metadata session at the moment this process pauses.
     session_left_ms: u64,
-    /// Of the present term of ownership: what was granted before it is void.
+    /// The current ownership term. Grants from earlier terms are invalid.
     term: u64,
-    /// Bundles that were given back, with the last tenure that is over.
+    /// Released bundles, each with its last `tenure` that has ended.
     unloaded: FxHashMap<Bundle, u64>,
-    /// As last told, for topics that are opened.
+    /// The last [`Command::OldestTransactions`], kept for topics that are opened later.
     oldest_transactions: Option<Arc<[TxnId]>>,
     service: Service,
 }
 
 impl<G: Ground> Shard<G> {
-    /// One of `count`.
+    /// Creates shard number `index` of `count`.
     fn new(index: usize, count: usize, mut env: Env, context: Context, ground: G) -> Self {
         env.config = share_of(env.config, count);
         let sink: Arc<dyn AddSink> = env.mailbox.clone();
@@ -338,12 +339,12 @@ impl<G: Ground> Shard<G> {
         let mut last_tick = self.ground.now().monotonic_ms;
         let mut last_turn = last_tick;
         let mut was_at_leisure = false;
-        // One timer for all turns: registering a new one in each of them wakes this thread's own poll every time.
+        // One timer serves all iterations: registering a new one each time would wake this thread's own poll each time.
         let mut alarm = pin!(self.ground.sleep(TICK));
         loop {
             let (mut posted, mut arrived) = (pin!(mailbox.posted()), pin!(arrivals.notify.notified()));
             let mut has_waited = false;
-            // Each only wakes, and the turn below looks at everything. Both waits keep their wake-up when they are dropped.
+            // Each source only wakes the loop; the iteration below checks all of them. Both waits are cancel-safe.
             poll_fn(|cx| {
                 if posted.as_mut().poll(cx).is_ready() || arrived.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(());
@@ -356,16 +357,18 @@ impl<G: Ground> Shard<G> {
                 Poll::Pending
             })
             .await;
-            // What was committed on this thread is answered at once: the connections had nothing to do before it.
+            // Do not yield after a commit on this thread, so that it is answered immediately: the connections were idle
+            // before it.
             if !has_waited && !was_at_leisure {
-                // Connections live on this thread, too: they get their turn even when the mailbox is never empty.
+                // Connections run on this thread too, and must be polled even if the mailbox is never empty.
                 tokio::task::yield_now().await;
             }
             let now = self.ground.now();
-            // With open topics there is a turn at least every second. Who stood still for longer than the session may have lasted has
-            // lost it, whether the news has come or not: what clients sent meanwhile belongs to the next owners.
+            // With open topics the loop runs at least once a second. A pause longer than the session's remaining
+            // lifetime counts as a lost session, even if that has not been reported yet. Requests sent meanwhile belong
+            // to the next owners.
             if now.monotonic_ms - last_turn > self.session_left_ms && !self.topics.is_empty() {
-                tracing::warn!(still_ms = now.monotonic_ms - last_turn, "this process stood still: closing all topics");
+                tracing::warn!(still_ms = now.monotonic_ms - last_turn, "process paused for longer than the metadata session may have lasted; closing all topics");
                 self.close_all(now, |_| true);
             }
             last_turn = now.monotonic_ms;
@@ -380,7 +383,7 @@ impl<G: Ground> Shard<G> {
             } else {
                 self.adds.send();
             }
-            // A burst is not kept for ever.
+            // Release the capacity left by a burst.
             if batch.capacity() > 4096 {
                 batch = Vec::new();
             }
@@ -403,7 +406,7 @@ impl<G: Ground> Shard<G> {
                     if !waiting.is_empty() && self.topics.values().all(|topic| topic.is_deserted()) =>
                 {
                     for reply in waiting.drain(..) {
-                        // Who asked may have given up.
+                        // The caller may have stopped waiting.
                         let _ = reply.send(());
                     }
                 }
@@ -415,7 +418,7 @@ impl<G: Ground> Shard<G> {
         mailbox.close();
     }
 
-    /// Whether nobody would wait for this turn but those whose adds it has.
+    /// Whether the batched adds are the only work left in this loop iteration.
     fn has_nothing_else_to_do(&self) -> bool {
         self.dirty.is_empty()
             && self.out.is_empty()
@@ -444,7 +447,7 @@ impl<G: Ground> Shard<G> {
                     let key = *key;
                     self.with(key, now, |topic, turn| topic.close(reply, turn));
                 }
-                // After those who wait for it already; there is always one.
+                // Queue the close after the waiting requests; there is always at least one.
                 Some(Slot::Loading(waiting)) if !waiting.is_empty() => {
                     let grant = waiting[0].0.clone();
                     waiting.push((grant, TopicRequest::Close { reply }));
@@ -454,7 +457,7 @@ impl<G: Ground> Shard<G> {
                     drop(reply.send(Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))));
                 }
                 None => {
-                    // Somebody may have repaired what kept it from opening: the next request tries at once.
+                    // The cause of the failure may have been repaired, so the next request retries immediately.
                     self.failed.remove(&topic);
                     drop(reply.send(Ok(())));
                 }
@@ -463,10 +466,10 @@ impl<G: Ground> Shard<G> {
                 let found = of_namespace(&mut self.names, Domain::NonPersistent, &namespace);
                 drop(reply.send(found.map(|(name, _)| name.clone()).collect()));
             }
-            // Who asked may have given up.
+            // The caller may have stopped waiting.
             Command::IsOpen { topic, reply } => _ = reply.send(self.names.contains_key(&topic)),
             Command::OpenTopics { reply } => {
-                // Names lie far closer together than topics do.
+                // Iterating over the names has far better memory locality than iterating over the topics.
                 let key = |slot: &Slot| if let Slot::Open(key) = slot { Some(*key) } else { None };
                 drop(reply.send(self.names.values().filter_map(key).collect()));
             }
@@ -481,7 +484,7 @@ impl<G: Ground> Shard<G> {
             Command::TopicPolicies { topic, policies } => {
                 let is_one = |(name, slot): (&TopicName, &mut Slot)| match slot {
                     Slot::Open(key) if name.partitioned_topic() == topic => Some(*key),
-                    // One that is being opened asks when it is open.
+                    // A topic that is being opened gets its policies once it is open.
                     Slot::Open(_) | Slot::Loading(_) | Slot::Deleting => None,
                 };
                 let open: Vec<u64> = beginning_with(&mut self.names, topic.to_string()).filter_map(is_one).collect();
@@ -507,13 +510,13 @@ impl<G: Ground> Shard<G> {
                 }
             }
             Command::Room => self.retry_starved(),
-            // Not awaited here: what runs on it has an owner elsewhere (a door), which ends it before the shard stops.
+            // Not awaited here: a listener owns the task and ends it before the shard stops.
             Command::Spawn(make) => self.ground.spawn(make()),
             Command::SendClientsAway { reply } => {
                 match &mut self.service {
                     Service::Full => self.service = Service::Leaving(vec![reply]),
                     Service::Leaving(waiting) => waiting.push(reply),
-                    // The dropped sender tells.
+                    // Dropping the sender notifies the caller.
                     Service::Ending => {}
                 }
                 self.close_all(now, |_| true);
@@ -552,7 +555,7 @@ impl<G: Ground> Shard<G> {
     fn ledger_config(&mut self, name: &TopicName, policies: &Effective) -> Arc<ManagedLedgerConfig> {
         let config = self.config_by_policies(policies);
         if is_coordinator_log(name) {
-            // Records of what is over are of no use to anybody.
+            // Records of finished transactions need no retention.
             let retention = Retention::default();
             return Arc::new(ManagedLedgerConfig { adds_entry_metadata: false, retention, ..(*config).clone() });
         }
@@ -581,7 +584,7 @@ impl<G: Ground> Shard<G> {
             .bookie_affinity
             .as_ref()
             .and_then(|names| Groups::parse(names.primary.as_deref()?, names.secondary.as_deref().unwrap_or_default()));
-        // Topics whose settings are the same share them: there may be many.
+        // Topics with equal settings share one allocation, because there may be many.
         let is_same = |config: &ManagedLedgerConfig| {
             (config.retention, config.lazy_cursor_interval, config.quorums, &config.groups)
                 == (retention, lazy_cursor_interval, quorums, &groups)
@@ -626,10 +629,10 @@ impl<G: Ground> Shard<G> {
         }
         self.ground.spawn(async move {
             for is_closed in closing {
-                // Whatever became of it, it is not open any more.
+                // The topic is closed, whatever the result.
                 let _ = is_closed.await;
             }
-            // Who asked may have given up.
+            // The caller may have stopped waiting.
             let _ = reply.send(());
         });
     }
@@ -638,7 +641,7 @@ impl<G: Ground> Shard<G> {
         !matches!(self.service, Service::Full)
     }
 
-    /// Whether what was granted does not count any more.
+    /// Whether the grant has been invalidated by a new term or by unloading its bundle.
     fn is_void(&self, name: &TopicName, grant: &Grant) -> bool {
         let is_unloaded = || {
             let bundle = grant.namespace.bundles.of(name.namespace_str(), name.bundle_hash());
@@ -650,13 +653,13 @@ impl<G: Ground> Shard<G> {
     fn close_all(&mut self, now: Now, which: impl Fn(&Topic) -> bool) {
         let keys: Vec<u64> = self.topics.values().filter(|topic| which(topic)).map(|topic| topic.key).collect();
         for key in keys {
-            // Nobody waits for the single topic.
+            // No caller waits for an individual topic.
             let (reply, _) = oneshot::channel();
             self.with(key, now, |topic, turn| topic.close(reply, turn));
         }
     }
 
-    /// One commit: each topic gets its own in the order they were written.
+    /// Passes the results of one commit to their topics, in write order.
     fn added(&mut self, done: Vec<AddDone>, now: Now) {
         self.context.cache.block_written();
         let mut done = done.into_iter().peekable();
@@ -668,7 +671,7 @@ impl<G: Ground> Shard<G> {
         }
     }
 
-    /// Lets a topic do something and performs what comes of it.
+    /// Runs `act` on a topic, marks the topic as active, and performs the resulting effects.
     fn with(&mut self, key: u64, now: Now, act: impl FnOnce(&mut Topic, &mut Turn<'_>)) {
         let mut has_woken = false;
         self.visit(key, now, |topic, turn| {
@@ -680,9 +683,9 @@ impl<G: Ground> Shard<G> {
         }
     }
 
-    /// The same for what is no sign of life.
+    /// Like [`Self::with_topic`], but does not mark the topic as active.
     fn visit(&mut self, key: u64, now: Now, act: impl FnOnce(&mut Topic, &mut Turn<'_>)) {
-        // A topic that is gone: its clients have been told.
+        // The topic is closed, and its clients have been notified.
         let Some(topic) = self.topics.get_mut(&key) else { return };
         let mut turn = Turn {
             now,
@@ -696,7 +699,7 @@ impl<G: Ground> Shard<G> {
         self.perform(key, now);
     }
 
-    /// Performs effects in order, and what they lead to, until nothing is left.
+    /// Performs the queued effects in order, including those they produce.
     fn perform(&mut self, key: u64, now: Now) {
         let Some(topic) = self.topics.get_mut(&key) else { return };
         while !self.effects.is_empty() {
@@ -706,7 +709,7 @@ impl<G: Ground> Shard<G> {
                     Effect::Append { bookie, op } => self.adds.push(bookie, op),
                     Effect::Run(task) => {
                         let (context, arrivals) = (self.context.clone(), self.arrivals.clone());
-                        // Ends with the topic's close, which waits for it, or with the runtime.
+                        // The task ends before the topic's close, which waits for it, or with the runtime.
                         self.ground.spawn(async move {
                             let result = task.run(&context).await;
                             arrivals.push(Arrival::Finished { topic: key, result });
@@ -733,7 +736,7 @@ impl<G: Ground> Shard<G> {
         for chore in self.chores.drain(..) {
             let (context, arrivals, compacting) =
                 (self.context.clone(), self.arrivals.clone(), self.compacting.clone());
-            // Ends by itself, or with the runtime. A topic that is gone does not hear of it.
+            // The task ends by itself or with the runtime. Its result is dropped if the topic is closed.
             self.ground.spawn(async move {
                 let done = run(chore, context, &compacting).await;
                 arrivals.push(Arrival::Chore { topic: key, done });
@@ -743,13 +746,13 @@ impl<G: Ground> Shard<G> {
             let (arrivals, subscription) = (self.arrivals.clone(), log.subscription.clone());
             let tell =
                 move |news| arrivals.push(Arrival::AckLog { topic: key, subscription: subscription.clone(), news });
-            // Ends with the topic's close, which waits for it.
+            // The task ends with the topic's close, which waits for it.
             self.ground.spawn(log.run(self.context.clone(), tell));
         }
         if let Some(at_ms) = topic.call_at_ms.take() {
             let arrivals = self.arrivals.clone();
             let sleep = self.ground.sleep(Duration::from_millis(at_ms.saturating_sub(now.monotonic_ms)));
-            // Ends by itself, and nobody minds if the topic or the shard ends before.
+            // The task ends by itself; it is harmless if the topic or the shard ends first.
             self.ground.spawn(async move {
                 sleep.await;
                 arrivals.push(Arrival::Time { topic: key });
@@ -773,8 +776,8 @@ impl<G: Ground> Shard<G> {
         }
     }
 
-    /// Deletes what a closed topic has stored, unless another broker has opened it since: this one may have lost it without
-    /// knowing. Nobody opens it here before that has ended.
+    /// Deletes the data of a closed topic, unless another broker has opened it since: this broker may have lost
+    /// ownership without noticing. The topic cannot be opened on this shard until the deletion has ended.
     fn delete(
         &mut self,
         name: TopicName,
@@ -790,7 +793,7 @@ impl<G: Ground> Shard<G> {
             let result = ManagedLedger::delete_closed(&context, &name.managed_ledger_name(), version).await;
             for ledger in others.into_iter().filter(|_| result.is_ok()) {
                 if let Err(error) = context.ledgers.delete(ledger).await {
-                    tracing::warn!(topic = %name, %ledger, %error, "cannot delete a ledger of the topic; it stays as garbage");
+                    tracing::warn!(topic = %name, %ledger, %error, "cannot delete a ledger of the deleted topic; it remains in storage");
                 }
             }
             for subscription in ack_logs.iter().filter(|_| result.is_ok()) {
@@ -809,8 +812,8 @@ impl<G: Ground> Shard<G> {
         }
     }
 
-    /// Caches of topics without a turn of their own must not hold blocks that the windows have passed: not on this shard,
-    /// nor on one that has nothing to do.
+    /// Evicts the blocks that the cache window has passed from the caches of idle topics, and wakes the other shards to
+    /// do the same.
     fn sweep_caches(&mut self) {
         let edge = self.context.cache.edge();
         if edge == self.swept {
@@ -862,7 +865,7 @@ impl<G: Ground> Shard<G> {
     }
 
     fn tick(&mut self, now: Now) {
-        // Nobody tells when a little has become free, and for a small message that is enough.
+        // Small releases of memory send no notification, but may be enough for a small message.
         self.retry_starved();
         self.resumed_reading.clear();
         if self.window.ended(now.monotonic_ms, self.env.config.stats_window.as_millis() as u64).is_some() {
@@ -906,7 +909,7 @@ impl<G: Ground> Shard<G> {
         }
     }
 
-    /// A request for a topic: now if it is open, later if it is being opened.
+    /// Passes a request to its topic, after opening the topic if necessary.
     fn open(&mut self, name: TopicName, grant: Grant, request: TopicRequest, now: Now) {
         if self.is_leaving() {
             return request.refuse(BrokerError::stopping());
@@ -925,7 +928,7 @@ impl<G: Ground> Shard<G> {
                 let message = format!("topic {name} is being deleted");
                 request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
             }
-            // Nothing is read for it: it is there as soon as somebody wants it.
+            // A non-persistent topic has nothing to load, so it opens immediately.
             None if !name.is_persistent() && grant.create => {
                 self.next_key += 1;
                 self.begin(self.next_key, &name, &grant, TopicLog::Passing(Box::default()), now);
@@ -974,7 +977,7 @@ impl<G: Ground> Shard<G> {
         }
     }
 
-    /// From here on the topic is open.
+    /// Creates the topic's state machine and registers the topic as open.
     fn begin(&mut self, key: u64, name: &TopicName, grant: &Grant, log: TopicLog, now: Now) {
         tracing::info!(topic = %name, "topic opened");
         let policies = grant.policies.of(name);
@@ -1002,7 +1005,7 @@ impl<G: Ground> Shard<G> {
             }
         };
         match result {
-            // The bundle was lost meanwhile: whoever owns it now has fenced the ledger, or will.
+            // The bundle was lost meanwhile. Its new owner has fenced the ledger, or will.
             Ok(_) if self.is_leaving() || self.is_void(&name, &grant) => {
                 let error =
                     BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("topic {name} is not owned any more"));
@@ -1010,7 +1013,7 @@ impl<G: Ground> Shard<G> {
             }
             Ok(Stored { ledger, ack_logs }) => {
                 self.failed.remove(&name);
-                // Policies may have changed while it was opened; those who wait have been told.
+                // Policies may have changed during the load; the grants of the waiting requests have been updated.
                 let newest = waiting.first().map_or(&grant, |(grant, _)| grant);
                 self.begin(key, &name, newest, TopicLog::Managed(ledger), now);
                 if let Some(oldest) = self.oldest_transactions.clone() {
@@ -1024,7 +1027,7 @@ impl<G: Ground> Shard<G> {
                 }
             }
             Err(OpenError::NotFound { .. }) => {
-                // Somebody who may create it came while it was looked for by somebody who may not.
+                // A request that may create the topic can have arrived during a load for one that may not.
                 let (may, may_not): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|(grant, _)| grant.create);
                 for (_, request) in may_not {
                     let message = format!("Topic {name} not found");
@@ -1065,15 +1068,15 @@ impl<G: Ground> Shard<G> {
 
 async fn run(chore: Chore, context: Context, compacting: &Semaphore) -> ChoreDone {
     let Chore::Compact(_) = &chore else { return chore.run(&context.ledgers).await };
-    let _turn = compacting.acquire().await.expect("it is never closed");
-    // A whole topic passes through the processor: not on the thread that serves all others. This one goes on driving sockets and timers
-    // for both.
+    let _turn = compacting.acquire().await.expect("the semaphore is never closed");
+    // Compaction is CPU-heavy, so it must not run on the thread that serves the other topics. That thread keeps driving
+    // the sockets and timers for both.
     let runtime = tokio::runtime::Handle::current();
     let done = tokio::task::spawn_blocking(move || runtime.block_on(chore.run(&context.ledgers)));
     done.await.unwrap_or_else(|error| ChoreDone::Compacted(Err(CompactingError::Broken(error.to_string()))))
 }
 
-/// A shard on any ground, one of `count`. Ends when it was told to stop and every topic is closed.
+/// Runs shard number `index` of `count` on any runtime. Completes after [`Command::Stop`], when every topic is closed.
 pub fn run_shard(
     index: usize,
     count: usize,
@@ -1102,10 +1105,10 @@ pub fn start_shard(index: usize, count: usize, env: Env, storage: Context) -> Re
                 };
             drop(start.send(Ok(runtime.metrics())));
             let shard = runtime.spawn_local(Shard::new(index, count, env, storage, Thread).run());
-            // A panic has been reported where it happened.
+            // A panic has already been reported by the panic hook.
             let _ = runtime.block_on(shard);
             runtime.shutdown_background();
-            // Nobody may wait any more.
+            // The receiver may have been dropped.
             let _ = end.send(());
         })
         .map_err(cannot)?;
@@ -1113,7 +1116,7 @@ pub fn start_shard(index: usize, count: usize, env: Env, storage: Context) -> Re
     Ok(ShardThread { ended, metrics })
 }
 
-/// A shard that runs.
+/// A handle to a running shard thread.
 pub struct ShardThread {
     /// Resolves when the thread has ended.
     pub ended: oneshot::Receiver<()>,

@@ -1,4 +1,4 @@
-//! What topics tell about themselves, in the shapes of the admin REST (the field names are public).
+//! Topic statistics, in the shapes of the admin REST API. The serialized field names are a public interface.
 
 mod survey;
 mod transactions;
@@ -13,14 +13,14 @@ pub use self::survey::{Publishes, Survey, TopicLoad};
 pub use self::transactions::{BufferStats, LogStats, MessageState, PendingAckStats, TransactionCounts};
 pub use crate::topic::{PUBLISH_US, PublishCounts, ReadRate, Spread, StorageMetrics};
 
-/// What of a topic's numbers is wanted.
+/// Selects the optional parts of a topic's statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatsDetail {
     pub publishers: bool,
     pub consumers: bool,
-    /// Bytes behind each subscription; else -1.
+    /// Compute each subscription's backlog size in bytes; otherwise it is -1.
     pub backlog_size: bool,
-    /// When the first message that is not acknowledged was published: it is read for that.
+    /// Include the publish time of the first unacknowledged message, which requires reading it.
     pub earliest_time: bool,
 }
 
@@ -30,10 +30,12 @@ impl Default for StatsDetail {
     }
 }
 
+/// The `stats` response for a topic, with Pulsar's fields.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TopicStats {
-    /// Non-persistent topics only, as in publishers and subscriptions: messages a second that nobody could take.
+    /// Messages dropped per second. Only for non-persistent topics, here and in the publisher and subscription
+    /// statistics.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub msg_drop_rate: Option<f64>,
     pub msg_rate_in: f64,
@@ -52,7 +54,8 @@ pub struct TopicStats {
     pub backlog_size: u64,
     pub backlog_quota_limit_size: i64,
     pub backlog_quota_limit_time: i64,
-    /// Of the slowest durable subscription; -1: not known, or there is no backlog.
+    /// The age of the oldest message in the slowest durable subscription's backlog; -1 if unknown or if there is no
+    /// backlog.
     pub oldest_backlog_message_age_seconds: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_backlog_message_subscription_name: Option<String>,
@@ -79,6 +82,7 @@ pub struct TopicStats {
     pub owner_broker: String,
 }
 
+/// The `compaction` part of [`TopicStats`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CompactionStats {
@@ -88,6 +92,7 @@ pub struct CompactionStats {
     pub last_compaction_duration_time_in_mills: u64,
 }
 
+/// The statistics of one producer in [`TopicStats`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PublisherStats {
@@ -108,6 +113,7 @@ pub struct PublisherStats {
     pub metadata: BTreeMap<String, String>,
 }
 
+/// The statistics of one subscription in [`TopicStats`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubscriptionStats {
@@ -140,14 +146,14 @@ pub struct SubscriptionStats {
     pub last_consumed_timestamp: u64,
     pub last_acked_timestamp: u64,
     pub last_mark_delete_advanced_timestamp: u64,
-    /// Ours: the entry that cannot be read, before which the subscription stops.
+    /// Hulse extension: the position of an unreadable entry at which dispatch has stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreadable_position: Option<String>,
     pub consumers: Vec<ConsumerStats>,
     pub is_durable: bool,
     pub is_replicated: bool,
     pub allow_out_of_order_delivery: bool,
-    /// `AUTO_SPLIT` or `STICKY`; only of Key_Shared.
+    /// `AUTO_SPLIT` or `STICKY`; only for Key_Shared subscriptions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_shared_mode: Option<String>,
     pub consumers_after_mark_delete_position: BTreeMap<String, String>,
@@ -166,10 +172,11 @@ pub struct SubscriptionStats {
     pub replicated: bool,
 }
 
+/// The statistics of one consumer in [`SubscriptionStats`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ConsumerStats {
-    /// The role that it has proved to have, or the one for which a proxy asks.
+    /// The consumer's authenticated role, or the role on whose behalf a proxy connects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app_id: Option<String>,
     pub msg_rate_out: f64,
@@ -187,7 +194,7 @@ pub struct ConsumerStats {
     pub draining_hashes_count: u32,
     pub draining_hashes_cleared_total: u64,
     pub draining_hashes_unacked_messages: u32,
-    /// Only of Key_Shared, as the ranges are.
+    /// Only for Key_Shared subscriptions, like the key hash ranges.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub draining_hashes: Option<Vec<DrainingHash>>,
     pub address: String,
@@ -206,18 +213,18 @@ pub struct ConsumerStats {
     pub last_consumed_time: String,
 }
 
-/// A hash that has moved to another consumer, while this one still has messages of it.
+/// A key hash that has moved to another consumer while this consumer still has unacknowledged messages with it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DrainingHash {
     pub hash: u32,
-    /// Entries.
+    /// The number of unacknowledged entries.
     pub unack_msgs: u32,
-    /// How often an entry could not be sent because of it.
+    /// How often an entry could not be sent because the hash was draining.
     pub blocked_attempts: u32,
 }
 
-/// The storage behind a topic.
+/// The `internalStats` response: the state of a topic's managed ledger and cursors.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TopicInternalStats {
@@ -240,6 +247,7 @@ pub struct TopicInternalStats {
     pub compacted_ledger: CompactedLedgerStats,
 }
 
+/// One ledger in [`TopicInternalStats`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LedgerStats {
@@ -247,13 +255,13 @@ pub struct LedgerStats {
     pub entries: u64,
     pub size: u64,
     pub offloaded: bool,
-    /// Only for those who ask.
+    /// The ledger's metadata, included only on request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metadata: Option<String>,
     pub under_replicated: bool,
 }
 
-/// What compaction has made; -1: nothing.
+/// The topic's compacted ledger. The numbers are -1 if there is none.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CompactedLedgerStats {
@@ -270,6 +278,7 @@ impl Default for CompactedLedgerStats {
     }
 }
 
+/// One cursor in [`TopicInternalStats`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CursorStats {
@@ -292,14 +301,14 @@ pub struct CursorStats {
     pub properties: BTreeMap<String, i64>,
 }
 
-/// Which numbers of a topic are wanted for `/metrics` besides its own and those of its subscriptions.
+/// Selects the per-client metrics that `/metrics` reports in addition to those of topics and subscriptions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MetricsDetail {
     pub consumers: bool,
     pub producers: bool,
 }
 
-/// One topic's numbers for `/metrics`; cheap to gather (no strings are built but names).
+/// One topic's values for `/metrics`. They are cheap to collect: the only strings are names.
 #[derive(Clone, Debug, Default)]
 pub struct TopicMetrics {
     pub topic: String,
@@ -312,20 +321,20 @@ pub struct TopicMetrics {
     pub bytes_out: u64,
     pub rate_in: f64,
     pub rate_out: f64,
-    /// Bytes a second.
+    /// Bytes per second.
     pub throughput_in: f64,
     pub throughput_out: f64,
     pub average_msg_size: f64,
     pub storage_size: u64,
-    /// Entries, over all subscriptions.
+    /// Backlog entries, summed over all subscriptions.
     pub backlog: u64,
-    /// Bytes behind the slowest subscription.
+    /// Backlog bytes of the slowest subscription.
     pub backlog_size: u64,
     pub backlog_quota: BacklogQuotaMetrics,
     pub cached_bytes: u64,
-    /// Of a topic that has been written or read since it was opened.
+    /// Present if the topic has been written or read since it was opened.
     pub storage: Option<Box<StorageMetrics>>,
-    /// Of a topic that has some.
+    /// Present if the topic has seen transactions.
     pub transactions: Option<TransactionCounts>,
     pub subscription_metrics: Vec<SubscriptionMetrics>,
     pub producer_metrics: Vec<ProducerMetrics>,
@@ -357,14 +366,14 @@ impl TopicMetrics {
     }
 }
 
-/// Limits below 0 are none.
+/// The backlog quota metrics of a topic or namespace. A negative limit means no limit.
 #[derive(Clone, Copy, Debug)]
 pub struct BacklogQuotaMetrics {
     pub limit_bytes: i64,
     pub limit_seconds: i64,
     /// As in [`TopicStats::oldest_backlog_message_age_seconds`].
     pub age_seconds: i64,
-    /// How often messages were evicted because there was too much of them, and because they were too old.
+    /// The number of evictions due to the size quota and due to the age quota.
     pub evictions: [u64; 2],
 }
 
@@ -384,19 +393,20 @@ impl BacklogQuotaMetrics {
     }
 }
 
-/// How long it took to check all backlogs against their quotas, each time.
+/// A histogram of the time it takes to check the backlog quotas of all topics.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct QuotaChecks {
-    /// How many took up to [`QuotaChecks::BOUNDS_SECONDS`].
+    /// Cumulative counts for the buckets in [`QuotaChecks::BOUNDS_SECONDS`].
     pub up_to: [u64; 5],
     pub count: u64,
     pub sum_seconds: f64,
 }
 
 impl QuotaChecks {
-    /// The original's.
+    /// The upper bounds of Pulsar's histogram buckets.
     pub const BOUNDS_SECONDS: [f64; 5] = [5.0, 10.0, 30.0, 60.0, 300.0];
 
+    /// Records the duration of one check.
     pub fn add(&mut self, took: Duration) {
         let seconds = took.as_secs_f64();
         for (count, bound) in self.up_to.iter_mut().zip(Self::BOUNDS_SECONDS) {
@@ -407,13 +417,14 @@ impl QuotaChecks {
     }
 }
 
+/// One subscription's values for `/metrics`.
 #[derive(Clone, Debug, Default)]
 pub struct SubscriptionMetrics {
-    /// Committed and aborted ones, of a subscription that takes part in some.
+    /// The numbers of committed and aborted transactions, if the subscription takes part in transactions.
     pub transactions: Option<(u64, u64)>,
     pub subscription: String,
     pub backlog: u64,
-    /// Of the backlog, what waits for its time.
+    /// Backlog entries whose delivery time has not come.
     pub delayed: u64,
     pub unacked: u64,
     pub consumers: u64,
@@ -436,6 +447,7 @@ pub struct SubscriptionMetrics {
     pub consumer_metrics: Vec<ConsumerMetrics>,
 }
 
+/// One consumer's values for `/metrics`.
 #[derive(Clone, Debug, Default)]
 pub struct ConsumerMetrics {
     pub name: String,
@@ -451,6 +463,7 @@ pub struct ConsumerMetrics {
     pub blocked: bool,
 }
 
+/// One producer's values for `/metrics`.
 #[derive(Clone, Debug, Default)]
 pub struct ProducerMetrics {
     pub name: String,
@@ -460,7 +473,7 @@ pub struct ProducerMetrics {
     pub average_msg_size: f64,
 }
 
-/// `partitioned-stats`: the sum, and each partition if asked for.
+/// The `partitioned-stats` response: the aggregate, and each partition on request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PartitionedTopicStats {
@@ -470,7 +483,7 @@ pub struct PartitionedTopicStats {
     pub partitions: BTreeMap<String, TopicStats>,
 }
 
-/// `partitioned-internalStats`
+/// The `partitioned-internalStats` response.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PartitionedInternalStats {
@@ -478,20 +491,20 @@ pub struct PartitionedInternalStats {
     pub partitions: BTreeMap<String, TopicInternalStats>,
 }
 
-/// The sum of rates that may be there.
+/// Adds an optional rate to an optional sum.
 fn add_rate(sum: &mut Option<f64>, other: Option<f64>) {
     if let Some(other) = other {
         *sum = Some(sum.unwrap_or(0.0) + other);
     }
 }
 
-/// The earlier of two times, where 0 is none.
+/// The earlier of two timestamps, where 0 means unset.
 fn earlier(one: u64, other: u64) -> u64 {
     if one == 0 || other == 0 { one.max(other) } else { one.min(other) }
 }
 
 impl TopicStats {
-    /// Adds another partition, as the original does: what has the same name becomes one.
+    /// Adds another partition. As in Pulsar, producers, subscriptions and consumers with the same name are merged.
     pub fn add(&mut self, other: &TopicStats) {
         add_rate(&mut self.msg_drop_rate, other.msg_drop_rate);
         self.msg_rate_in += other.msg_rate_in;
@@ -531,7 +544,7 @@ impl TopicStats {
     }
 }
 
-/// Each of `more` is added to the first of its name in `sum`, or becomes that.
+/// Merges each item of `more` into the first item of the same name in `sum`, or appends it if there is none.
 fn add_by_name<T: Clone, N: Clone + Ord>(sum: &mut Vec<T>, more: &[T], name: fn(&T) -> &N, add: fn(&mut T, &T)) {
     let mut places = BTreeMap::new();
     for (place, one) in sum.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Reading a compacted ledger. Its entries lie in the order of the topic's, and each says where it lay there.
+//! Reads a compacted ledger. Its entries are in topic order, and each carries its position in the topic.
 
 use std::sync::Arc;
 
@@ -9,19 +9,19 @@ use ledger::{LedgerError, Ledgers};
 use managed_ledger::{Entry, Position};
 use pulsar_proto::MessageId;
 
-/// Larger batches are not looked into once they are decompressed.
+/// Maximum decompressed size of a batch whose messages compaction inspects.
 pub(crate) const MAX_BATCH_BYTES: usize = 32 << 20;
 
-/// A compacted ledger that is whole.
+/// A completely written compacted ledger.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Compacted {
     pub ledger: LedgerId,
-    /// Of its own entries.
+    /// The id of the last entry in the compacted ledger itself.
     pub last: EntryId,
     pub bytes: u64,
-    /// What lies behind this in the topic is not in here.
+    /// The last topic position that the compaction covers.
     pub end: Position,
-    /// Where its last message lay in the topic, and in which place of a batch (-1: it was alone); `None`: it is empty.
+    /// The topic position and batch index (-1 if not batched) of the last message; `None` if the ledger is empty.
     pub last_message: Option<(Position, i32)>,
 }
 
@@ -29,11 +29,11 @@ pub(crate) struct Compacted {
 pub(crate) enum CompactedError {
     #[error(transparent)]
     Ledger(#[from] LedgerError),
-    #[error("entry {entry} of ledger {ledger} is not one of a compacted topic")]
+    #[error("entry {entry} of ledger {ledger} is not a valid entry of a compacted topic")]
     Entry { ledger: LedgerId, entry: EntryId, source: EntryError },
 }
 
-/// `mark_delete`: of compaction's cursor.
+/// Opens a compacted ledger. `mark_delete` is the mark-delete position of the compaction cursor.
 pub(crate) async fn open(
     ledgers: &Ledgers,
     ledger: LedgerId,
@@ -47,14 +47,14 @@ pub(crate) async fn open(
     };
     let mut compacted = Compacted { ledger, last, bytes, end: mark_delete, last_message: None };
     if let Some(entry) = read(ledgers, ledger, last, last, 0).await?.pop() {
-        // The cursor moves when the ledger is written down, so after a crash it may lie before the end.
+        // The cursor moves only after the ledger is recorded, so after a crash it may be before the ledger's end.
         compacted.end = mark_delete.max(entry.position);
         compacted.last_message = Some((entry.position, compaction::last_message(&entry.data, MAX_BATCH_BYTES)));
     }
     Ok(compacted)
 }
 
-/// Entries of the topic, with their places there; none of an empty range.
+/// Reads entries `first..=last` and returns them with their topic positions. An empty range returns nothing.
 pub(super) async fn read(
     ledgers: &Ledgers,
     ledger: LedgerId,
@@ -75,25 +75,26 @@ pub(super) async fn read(
     views.into_iter().zip(first.0..).map(decode).collect()
 }
 
-/// The next entries for a consumer.
+/// A request to read the next compacted entries for a subscription.
 #[derive(Debug)]
 pub(crate) struct ReadCompacted {
     pub compacted: Arc<Compacted>,
-    /// The managed ledger's number for who reads.
+    /// The subscription's reader id in the managed ledger.
     pub reader: u64,
-    /// Of the topic.
+    /// The topic position to start at.
     pub from: Position,
-    /// The entry of the ledger that is the first at or behind `from`, if that is known.
+    /// The id in the compacted ledger of the first entry at or after `from`, if known.
     pub at: Option<EntryId>,
     pub max_entries: usize,
     pub max_bytes: usize,
 }
 
+/// The result of one read from a compacted ledger.
 #[derive(Debug)]
 pub(crate) struct Portion {
-    /// In the ledger.
+    /// The id of the first of `entries` in the compacted ledger.
     pub first: EntryId,
-    /// Empty at the end.
+    /// Empty at the end of the ledger.
     pub entries: Vec<Entry>,
 }
 
@@ -108,7 +109,7 @@ impl ReadCompacted {
         Ok(Portion { first, entries: read(ledgers, ledger, first, until, self.max_bytes).await? })
     }
 
-    /// The first entry at or behind `from`.
+    /// Finds the first entry at or after `from` by binary search.
     async fn find(&self, ledgers: &Ledgers) -> Result<EntryId, CompactedError> {
         let Compacted { ledger, last, .. } = *self.compacted;
         let (mut first, mut end) = (0, last.0 + 1);

@@ -1,4 +1,5 @@
-//! Writing a compacted ledger: all passes over the last one and the topic's entries behind it.
+//! Writes a compacted ledger by running all compaction passes over the previous compacted ledger and the topic entries
+//! after it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,30 +16,31 @@ use transactions::Buffer;
 use super::compacted::{self, Compacted, CompactedError};
 use crate::topic::{place, position_of};
 
-/// What a portion brings into memory, and what is written without an answer, at most: one entry always fits.
+/// Limit on the bytes of one read, and on the bytes written but not yet acknowledged. A single larger entry is always
+/// allowed.
 const PORTION_BYTES: usize = 1 << 20;
 
-/// What to make a ledger of.
+/// The input of one compaction run.
 #[derive(Debug)]
 pub(crate) struct CompactionJob {
     pub topic: TopicName,
     pub partition: i32,
-    /// To be written; its id has been drawn.
+    /// The already allocated id of the ledger to write.
     pub ledger: LedgerId,
     pub previous: Option<Arc<Compacted>>,
-    /// The topic's entries behind the previous compaction, by ledger.
+    /// The topic's entries after the previous compaction, one range per ledger.
     pub stretches: Vec<Stretch>,
-    /// The last of them.
+    /// The position of the last entry to compact.
     pub end: Position,
     pub rules: Rules,
-    /// Entries that are lost are passed over.
+    /// Whether lost entries are skipped instead of failing the job.
     pub skips_lost_entries: bool,
     pub wanted: Wanted,
-    /// What became of the transactions in `stretches`; `None`: none has been met.
+    /// The outcomes of the transactions in `ranges`; `None` until a transactional entry is found.
     pub transactions: Option<Buffer>,
 }
 
-/// Neighbours in one ledger.
+/// An inclusive range of consecutive entries in one ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stretch {
     pub ledger: LedgerId,
@@ -46,10 +48,11 @@ pub(crate) struct Stretch {
     pub last: EntryId,
 }
 
-/// Whether anybody still waits for a compaction: not when the other half is dropped.
+/// Tells a compaction job whether to continue. The flag becomes false when its [`CancelOnDrop`] is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Wanted(Arc<AtomicBool>);
 
+/// Cancels a compaction job when dropped.
 #[derive(Debug)]
 pub(crate) struct Waiter(Wanted);
 
@@ -73,7 +76,7 @@ impl Drop for Waiter {
 pub(crate) enum CompactingError {
     #[error("cannot read the topic")]
     Read(#[source] ReadError),
-    #[error("cannot read what was compacted before")]
+    #[error("cannot read the previous compacted ledger")]
     Previous(#[source] CompactedError),
     #[error(transparent)]
     Rules(#[from] CompactionError),
@@ -81,18 +84,18 @@ pub(crate) enum CompactingError {
     Create(#[source] LedgerError),
     #[error("cannot write the compacted topic")]
     Write(#[source] WriteError),
-    /// [`WriteError`] tells why.
-    #[error("an entry before it was not written")]
+    /// The ledger rejected an entry after an earlier write failed. The [`WriteError`] from closing it has the cause.
+    #[error("an earlier entry of the compacted ledger was not written")]
     NotOpen(#[from] NotOpen),
-    /// A mistake of ours.
-    #[error("compaction broke off: {0}")]
+    /// The compaction task did not finish, which indicates a bug.
+    #[error("compaction task failed unexpectedly: {0}")]
     Broken(String),
     #[error("the topic was closed")]
     NotWanted,
 }
 
 impl CompactionJob {
-    /// The new ledger, closed, and how many messages are not in it. After an error there is no such ledger.
+    /// Returns the new, closed ledger and the number of messages removed. On error the new ledger is deleted.
     pub(super) async fn run(mut self, ledgers: &Ledgers) -> Result<(Compacted, u64), CompactingError> {
         let mut first = FirstPass::new(self.rules);
         let second = 'passes: loop {
@@ -117,7 +120,7 @@ impl CompactionJob {
         let copied = self.copy(second, &mut written, ledgers).await;
         let closed = written.close().await.map_err(CompactingError::Write);
         let result = match (copied, closed) {
-            // It says why entries were not taken.
+            // The error from closing explains why entries were rejected.
             (Err(CompactingError::NotOpen(_)), Err(error)) => Err(error),
             (Err(error), _) | (_, Err(error)) => Err(error),
             (Ok(summary), Ok(_)) => {
@@ -128,16 +131,16 @@ impl CompactionJob {
         if result.is_err()
             && let Err(error) = ledgers.delete(self.ledger).await
         {
-            // The topic remembers its id.
-            tracing::debug!(topic = %self.topic, ledger = %self.ledger, %error, "cannot delete what was compacted in vain");
+            // The topic has recorded the ledger's id and deletes it later.
+            tracing::debug!(topic = %self.topic, ledger = %self.ledger, %error, "cannot delete the ledger of a failed compaction");
         }
         result
     }
 
-    /// Finds out which are aborted, and lets the job end before the first one that is open.
+    /// Finds the aborted transactions, and shortens the job to end before the first open transaction.
     async fn read_transactions(&mut self, ledgers: &Ledgers) -> Result<(), CompactingError> {
         let mut buffer = Buffer::default();
-        // What was compacted before is committed, and has no markers.
+        // The previous compacted ledger has only committed messages and no markers, so it is skipped.
         let mut source = Source { compacted: EntryId(i64::MAX), ..Source::new(self, ledgers) };
         while let Some(entries) = source.next().await? {
             for entry in entries.iter().filter(|entry| entry.facts.is_transactional) {
@@ -196,13 +199,13 @@ impl CompactionJob {
     }
 }
 
-/// The entries of a job in their order, as often as they are wanted.
+/// Reads the input entries of a job in order. Each pass creates its own.
 struct Source<'a> {
     job: &'a CompactionJob,
     ledgers: &'a Ledgers,
-    /// Of the previous compaction.
+    /// The next entry to read from the previous compacted ledger.
     compacted: EntryId,
-    /// The place in `job.stretches`, and the next entry there.
+    /// The index into `job.ranges`; `next` is the next entry to read in that range.
     stretch: usize,
     next: Option<EntryId>,
 }
@@ -212,7 +215,7 @@ impl<'a> Source<'a> {
         Self { job, ledgers, compacted: EntryId(0), stretch: 0, next: None }
     }
 
-    /// The next portion; it may be empty where entries are lost or aborted.
+    /// Returns the next entries, or `None` at the end. The vector may be empty where entries are lost or aborted.
     async fn next(&mut self) -> Result<Option<Vec<Entry>>, CompactingError> {
         if !self.job.wanted.0.load(Ordering::Relaxed) {
             return Err(CompactingError::NotWanted);

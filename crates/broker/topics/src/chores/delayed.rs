@@ -1,4 +1,4 @@
-//! The ledgers of an index of delayed messages, and reading the entries that have fallen due.
+//! I/O for delayed delivery: maintains the ledgers of a delayed-delivery index and reads the entries that are due.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use ledger::{Chain, LedgerError, Ledgers, WriteError};
 use managed_ledger::{Entry, Position};
 use pulsar_proto::TopicName;
 
-/// Reads of one gathering that are under way at a time. Each brings an entry at least, however large.
+/// Number of concurrent reads of one `Gather` task. Each read returns at least one entry, however large.
 const SIDE_BY_SIDE: usize = 8;
 
-/// Entries that lie no further apart are read in one.
+/// Entries whose ids differ by at most this much are fetched in one read.
 const NEAR: i64 = 4;
 
 pub(crate) enum DelayChore {
@@ -22,7 +22,7 @@ pub(crate) enum DelayChore {
         whose: Whose,
         job: Job,
     },
-    /// `positions`: of confirmed entries, in order; one at least.
+    /// Reads scattered entries. `positions` must be non-empty, sorted, and refer to confirmed entries.
     Gather {
         reader: u64,
         positions: Vec<Position>,
@@ -35,7 +35,7 @@ pub(crate) enum DelayDone {
         whose: Whose,
         done: Done,
     },
-    /// From `from` on, as far as they could be read, with some that lie between.
+    /// The requested entries starting at `from`, as far as they could be read, plus some entries between them.
     Gathered {
         reader: u64,
         from: Position,
@@ -43,10 +43,11 @@ pub(crate) enum DelayDone {
     },
 }
 
+/// The subscription that a delayed-delivery index belongs to.
 pub(crate) struct Whose {
     pub topic: TopicName,
     pub subscription: Arc<str>,
-    /// Tells it from a later subscription of that name.
+    /// The subscription's reader id, which distinguishes it from a later subscription of the same name.
     pub reader: u64,
 }
 
@@ -58,8 +59,8 @@ enum BucketError {
     Write(#[from] WriteError),
     #[error(transparent)]
     Format(#[from] FormatError),
-    /// As a crash leaves it.
-    #[error("the subscription has no such ledger that is whole")]
+    /// The ledger is missing or incomplete, for example after a crash.
+    #[error("the index ledger is missing or incomplete")]
     Unfinished,
 }
 
@@ -79,7 +80,7 @@ impl DelayChore {
 impl Whose {
     async fn run(&self, job: Job, ledgers: &Ledgers) -> Done {
         match job {
-            Job::Name | Job::Unname => unreachable!("the topic does these itself"),
+            Job::Name | Job::Unname => unreachable!("the topic handles these jobs itself"),
             Job::DrawId => Done::IdDrawn(self.told("create", ledgers.draw_id().await.map_err(Into::into))),
             Job::Write { ledger, entries } => {
                 Done::Written(self.told("write", self.write(ledger, entries, ledgers).await))
@@ -95,19 +96,20 @@ impl Whose {
         }
     }
 
+    /// Classifies an error as permanent or transient, and logs it unless it only means that the ledger is missing.
     fn told<T>(&self, doing: &str, result: Result<T, BucketError>) -> Result<T, Failure> {
         result.map_err(|error| {
             let failure = match &error {
                 BucketError::Unfinished => return Failure::Lasting,
                 BucketError::Format(_) => Failure::Lasting,
-                // It may have been deleted while it was read. If it is missed, the topic says so.
+                // The ledger may have been deleted during the read. If it is still needed, the topic logs a warning.
                 BucketError::Ledger(LedgerError::NotFound { .. }) => return Failure::Lasting,
                 BucketError::Ledger(error) if error.proves_absence() => return Failure::Lasting,
                 BucketError::Ledger(error) if error.is_loss() => Failure::Lasting,
                 BucketError::Ledger(_) | BucketError::Write(_) => Failure::Passing,
             };
             tracing::warn!(topic = %self.topic, subscription = %self.subscription, error = %Chain(&error),
-                "cannot {doing} a ledger of the index of delayed messages; no message depends on it");
+                "cannot {doing} a ledger of the delayed-delivery index; no message is lost");
             failure
         })
     }
@@ -122,7 +124,8 @@ impl Whose {
         fields.map(|(name, value)| (name.to_owned(), Bytes::copy_from_slice(value.as_bytes()))).into()
     }
 
-    /// `None`: there is no such ledger of this subscription. Through other brokers a client may have named any.
+    /// Returns the ledger's state, or `None` if it is missing or does not belong to this subscription. Through other
+    /// brokers, a client may have put any ledger id into the cursor property.
     async fn state(&self, ledger: LedgerId, ledgers: &Ledgers) -> Result<Option<LedgerState>, LedgerError> {
         let (metadata, own) = (ledgers.metadata(ledger).await?, self.custom_metadata());
         Ok(metadata.filter(|found| own.iter().all(|field| found.custom.contains(field))).map(|found| found.state))
@@ -171,7 +174,7 @@ async fn gather(ledgers: &Ledgers, positions: &[Position], max_bytes: usize) -> 
     };
     let mut reads = stream::iter(runs).map(read).buffered(SIDE_BY_SIDE);
     let (mut entries, mut bytes) = (Vec::<Entry>::new(), 0);
-    // Nothing behind a gap, so that they are sent in order.
+    // Stop at the first gap, so that entries are dispatched in order.
     while let Some((last, Ok(views))) = reads.next().await {
         for view in views {
             let entry = Entry::new(Position { entry: view.header.entry, ..last }, view.payload());

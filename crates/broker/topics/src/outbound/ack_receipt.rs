@@ -1,4 +1,4 @@
-//! The answer that an acknowledgement was promised.
+//! The receipt that a consumer requested for an acknowledgement.
 
 use std::sync::Arc;
 
@@ -6,12 +6,12 @@ use broker_types::BrokerErrorKind;
 
 use crate::outbound::{Outbox, Outgoing};
 
-/// Somebody waits to hear what became of an acknowledgement. He hears something in any case: if this is dropped, that nobody
-/// knows. Clients would else wait for half a minute.
+/// A pending response to an acknowledgement. The client always gets a response: dropping this sends an error that says
+/// the outcome is unknown. Otherwise the client would wait for 30 seconds.
 pub struct AckReceipt {
     consumer_id: u64,
     request_id: u64,
-    /// `None`: he has his answer.
+    /// `None` once the response has been produced.
     outbox: Option<Arc<Outbox>>,
 }
 
@@ -20,7 +20,7 @@ impl AckReceipt {
         Self { consumer_id, request_id, outbox: Some(outbox.clone()) }
     }
 
-    /// The answer, and where to put it.
+    /// Returns the outbox and the response to push to it.
     pub fn answer(mut self, error: Option<(BrokerErrorKind, Arc<str>)>) -> Option<(Arc<Outbox>, Outgoing)> {
         let response = self.response(error);
         self.outbox.take().map(|outbox| (outbox, response))

@@ -1,4 +1,4 @@
-//! The memory that messages may hold between the topics and the sockets, for the whole process.
+//! The process-wide limit on memory held by messages between the topics and the sockets.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -6,31 +6,34 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use crate::mailbox::{Command, Mailbox};
 
-/// Shares a limit among connections that nobody counts beforehand.
+/// Shares a memory limit among an unknown number of connections.
 ///
-/// A connection may queue a fraction of what is *still free*: each one that stalls leaves less to the next, none can take
-/// all, and a single one gets much. What is left over belongs to connections whose peers have acknowledged something: many
-/// that never read cannot take it, so those who do go on.
+/// A connection may queue a fraction of what is *still free*. Each stalled connection leaves less for the next, none
+/// can take everything, and a single connection gets a large share. A reserve is kept for connections whose peers have
+/// acknowledged a message, so many clients that never read cannot starve those that do.
 pub struct OutboundBudget {
     limit: usize,
     used: AtomicUsize,
-    /// Bit n: shard n was refused and waits for a word when there is room.
+    /// Bit n is set if shard n was denied memory and waits for a notification.
     waiting: AtomicU64,
-    /// They are told when so much or less is used. A word for every freed byte would wake them for nothing.
+    /// Waiting shards are notified when usage falls to this many bytes. Notifying them on every release would wake them
+    /// for nothing.
     tell_at: AtomicUsize,
     shards: Arc<[Arc<Mailbox>]>,
 }
 
 /// The most one connection may queue, in bytes; more does not make a socket faster.
 const MOST: usize = 4 << 20;
-/// One connection may queue this part of what is free: twenty that stall one after the other leave a third of it.
+/// One connection may queue 1/`SHARE` of the free memory. Twenty connections that stall one after another leave a third
+/// of it.
 const SHARE: usize = 16;
-/// This part is left to connections that read.
+/// 1/`RESERVE` of the limit is reserved for connections that are known to read.
 const RESERVE: usize = 4;
-/// Whoever waits is told when this part of the limit has become free.
+/// Waiting shards are notified when 1/`NOTIFY_DIVISOR` of the limit has been freed.
 const WORTH_TELLING: usize = 16;
 
 impl OutboundBudget {
+    /// Creates a budget that notifies the given shards, of which there may be at most 64.
     pub fn new(limit_bytes: usize, shards: Arc<[Arc<Mailbox>]>) -> Self {
         assert!(shards.len() <= 64, "the waiting set has a bit for each shard");
         Self {
@@ -51,13 +54,14 @@ impl OutboundBudget {
         self.waiting.load(SeqCst) != 0
     }
 
-    /// What a connection may still be given altogether, `elsewhere` bytes being on their way to others.
+    /// The free bytes available to a connection, given `elsewhere` bytes that are about to be queued but are not
+    /// charged yet.
     pub(crate) fn free(&self, is_proven: bool, elsewhere: usize) -> usize {
         let limit = if is_proven { self.limit } else { self.limit - self.limit / RESERVE };
         limit.saturating_sub(self.used_bytes() + elsewhere)
     }
 
-    /// What one connection may queue while so much is free.
+    /// The bytes that one connection may queue while `free` bytes are free.
     pub(crate) fn mark(free: usize) -> usize {
         (free / SHARE).min(MOST)
     }
@@ -86,19 +90,19 @@ impl OutboundBudget {
         }
     }
 
-    /// Gives every shard a turn.
+    /// Wakes every shard except `awake`.
     pub(crate) fn wake_shards_but(&self, awake: usize) {
         self.shards.iter().enumerate().filter(|(shard, _)| *shard != awake).for_each(|(_, mailbox)| mailbox.wake());
     }
 
-    /// Asks for a [`Command::Room`] to `shard` once it is worth trying again. The shard looks for itself now and then, too:
-    /// when only those who do not read are left, nothing is given back and nobody is told.
+    /// Requests a [`Command::BudgetAvailable`] to `shard` once enough memory is free to retry. The shard also retries
+    /// periodically: if only connections that do not read remain, nothing is released and no notification is sent.
     pub(crate) fn await_room(&self, shard: usize) {
         self.tell_at.fetch_max(self.used_bytes().saturating_sub(self.limit / WORTH_TELLING), SeqCst);
         self.waiting.fetch_or(1 << shard, SeqCst);
     }
 
-    /// Nobody of `shard` waits any more.
+    /// Withdraws the request of `shard` for a notification.
     pub fn give_up(&self, shard: usize) {
         self.waiting.fetch_and(!(1 << shard), SeqCst);
     }
@@ -132,7 +136,7 @@ mod tests {
             let mut commands = Vec::new();
             self.mailbox.take(&mut commands);
             let name = |command: &Command| match command {
-                Command::Room => "room".to_owned(),
+                Command::Room => "budget available".to_owned(),
                 Command::Resume { outbox } => format!("resume {outbox}"),
                 _ => "something else".to_owned(),
             };
@@ -140,7 +144,7 @@ mod tests {
         }
     }
 
-    /// Queues messages of this weight until no more is admitted; how many bytes.
+    /// Queues messages of this weight until no more are admitted. Returns the bytes queued.
     fn fill(outbox: &Outbox, weight: usize) -> usize {
         let before = outbox.bytes();
         while outbox.admits(weight, 0, 0) == Admission::Yes {
@@ -193,7 +197,7 @@ mod tests {
         reader.prove();
         assert_eq!(fill(&reader, large), large);
         assert_eq!(reader.admits(large, 0, 0), Admission::Drained(0));
-        // One that is larger than everything passes alone.
+        // A message larger than the whole budget is admitted when nothing else is queued.
         assert_eq!(reader.admits(2 * LIMIT, 0, 0), Admission::Drained(0));
         drop(stalled);
         reader.written(large);
@@ -211,7 +215,7 @@ mod tests {
         a.written(1 << 20);
         assert_eq!(door.told(), "");
         a.written(1 << 20);
-        assert_eq!(door.told(), "room");
+        assert_eq!(door.told(), "budget available");
         assert!(!door.budget.is_contended());
 
         assert!(a.await_drained(0, 100));
@@ -223,7 +227,7 @@ mod tests {
 
         door.budget.await_room(0);
         b.close();
-        assert_eq!(door.told(), "room");
+        assert_eq!(door.told(), "budget available");
         assert_eq!(door.budget.used_bytes(), 100);
     }
 

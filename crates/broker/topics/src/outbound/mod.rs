@@ -1,4 +1,4 @@
-//! What topics send to connections, and the memory it may hold.
+//! The queues from topics to connections, and the limit on the memory they hold.
 
 mod ack_receipt;
 mod budget;

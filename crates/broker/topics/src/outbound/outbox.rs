@@ -1,4 +1,4 @@
-//! Where shards put what a connection must send.
+//! The queue into which shards put everything that one connection must send.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use crate::mailbox::Command;
 use crate::moves::Moved;
 use crate::outbound::OutboundBudget;
 
-/// One thing a connection must send. Everything a door needs to build the frame is inside.
+/// One item that a connection must send. It contains everything the listener needs to build the frame.
 #[derive(Debug)]
 pub enum Outgoing {
     /// The publish is durable.
@@ -38,12 +38,12 @@ pub enum Outgoing {
         request_id: u64,
         error: Option<(BrokerErrorKind, Arc<str>)>,
     },
-    /// The broker closes the producer by itself.
+    /// The broker closes the producer on its own initiative.
     CloseProducer {
         producer_id: u64,
         moved: Option<Box<Moved>>,
     },
-    /// The broker closes the consumer by itself.
+    /// The broker closes the consumer on its own initiative.
     CloseConsumer {
         consumer_id: u64,
         comeback: Comeback,
@@ -55,22 +55,24 @@ pub enum Outgoing {
     ReachedEnd {
         consumer_id: u64,
     },
-    /// What the producer sends is to be charged to these limits from now on, and to wait while it rests; none: it never does.
+    /// From now on, the listener charges the producer's publishes to these rate limits and pauses them while a limit is
+    /// exceeded. An empty list means no throttling.
     Limits {
         producer_id: u64,
         limits: Arc<[Arc<Limit>]>,
     },
 }
 
-/// How the client of a consumer that is closed finds its topic again.
+/// How the client of a closed consumer should reconnect to its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comeback {
-    /// It waits a little and asks.
+    /// The client waits briefly and looks the topic up.
     LookUp,
-    /// The topic is here and stays: a client that understands this comes without waiting (most wait 100 ms).
+    /// The topic stays on this broker. A client that understands this reconnects immediately (most wait 100 ms).
     AtOnce,
 }
 
+/// An entry dispatched to a consumer.
 #[derive(Debug)]
 pub struct OutgoingMessage {
     pub consumer_id: u64,
@@ -78,16 +80,16 @@ pub struct OutgoingMessage {
     /// Index parsed from the topic's name, or -1.
     pub partition: i32,
     pub redelivery_count: u32,
-    /// Words of the messages not yet acknowledged (bit = 1); `None`: all of them.
+    /// Bit set of the batch's messages, where 1 means unacknowledged. `None` means all are unacknowledged.
     pub ack_set: Option<Box<[i64]>>,
-    /// Echo of the epoch the consumer asked with.
+    /// The consumer epoch that the client last sent.
     pub consumer_epoch: Option<u64>,
     /// `0e01 crc size metadata payload`, without broker entry metadata.
     pub entry: Bytes,
 }
 
 impl Outgoing {
-    /// What this counts for in the outbox, in bytes.
+    /// The bytes that this item counts for in the outbox.
     pub fn weight(&self) -> usize {
         match self {
             Outgoing::Message(message) => Self::message_weight(message.entry.len()),
@@ -95,47 +97,47 @@ impl Outgoing {
         }
     }
 
-    /// The weight of a message whose entry has so many bytes.
+    /// The weight of a message with an entry of `entry_bytes`.
     pub(crate) fn message_weight(entry_bytes: usize) -> usize {
         ITEM + entry_bytes
     }
 }
 
-/// What an item takes by itself: here, and encoded.
+/// The fixed overhead of an item in bytes, in the queue and when encoded.
 const ITEM: usize = 192;
 
-/// A slice keeps the block it is a slice of. Blocks of several entries are at most this long; a longer entry has one of its
-/// own, and nothing is won by copying it.
+/// Maximum size of a block that holds several entries. A slice keeps its whole block alive, but a larger entry has a
+/// block of its own, so copying it gains nothing.
 const LARGEST_SHARED_BLOCK: usize = 1 << 20;
 
-/// The same bytes without the block around them. For what waits long: in time, one small message of each block would keep
-/// every block.
+/// Copies `bytes` out of their shared block. Use this for data that is queued for long: one small message from each
+/// block would eventually keep every block alive.
 pub fn unpinned(bytes: Bytes) -> Bytes {
     if bytes.len() < LARGEST_SHARED_BLOCK { Bytes::copy_from_slice(&bytes) } else { bytes }
 }
 
 /// The queue between the shards and one connection.
 ///
-/// Shards append once per turn; the connection takes everything at once, writes it, and says how many bytes it has
-/// written. Bytes count until they are written, here and in the process's budget, so that a slow socket stops the dispatch
-/// towards it.
+/// Shards append once per loop iteration. The connection takes everything at once, writes it, and reports how many
+/// bytes it has written. Bytes count against this outbox and the process-wide budget until they are written, so a slow
+/// socket stops dispatch to its connection.
 pub struct Outbox {
     id: u64,
     queue: Mutex<Vec<Outgoing>>,
-    /// Queued or taken and not yet written.
+    /// Bytes queued, or taken and not yet written.
     bytes: AtomicUsize,
-    /// The peer has acknowledged something, so it reads.
+    /// The peer has acknowledged a message, which proves that it reads.
     proven: AtomicBool,
     notify: Notify,
     closed: AtomicBool,
-    /// What is queued will wait: it is copied out of its blocks.
+    /// Queued messages are expected to wait long, so they are copied out of their shared blocks.
     slow: AtomicBool,
-    /// Bit n: shard n saw this outbox congested and waits for a word when it is not.
+    /// Bit n is set if shard n found this outbox congested and waits for it to drain.
     waiting: AtomicU64,
-    /// They are told when so many bytes or fewer are left.
+    /// Waiting shards are notified when at most this many bytes are left.
     tell_at: AtomicUsize,
     budget: Arc<OutboundBudget>,
-    /// Want to know whether the peer is still there.
+    /// Pending liveness checks of the peer; see [`Self::is_alive`].
     probes: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
@@ -143,13 +145,14 @@ pub struct Outbox {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     Yes,
-    /// When the connection has written down to so many bytes.
+    /// Retry when the connection's queue has drained to this many bytes.
     Drained(usize),
-    /// When others have given back what they hold.
+    /// Retry when other connections have released memory.
     Room,
 }
 
 impl Outbox {
+    /// Creates an empty outbox. `id` must be unique among the connections of the process.
     pub fn new(id: u64, budget: Arc<OutboundBudget>) -> Self {
         Self {
             id,
@@ -191,13 +194,14 @@ impl Outbox {
         }
     }
 
-    /// `weight` bytes of what was taken have been written to the socket (or dropped).
+    /// Reports that `weight` of the taken bytes have been written to the socket or dropped.
     pub fn written(&self, weight: usize) {
         let left = self.bytes.fetch_sub(weight, Ordering::SeqCst) - weight;
         self.budget.release(weight);
         if self.waiting.load(Ordering::SeqCst) != 0 && left <= self.tell_at.load(Ordering::SeqCst) {
             let shards = self.waiting.swap(0, Ordering::SeqCst);
-            // Whoever asks between these two is told too early, which costs one look.
+            // A shard that registers between the swap and this store is notified too early, which only costs it one
+            // check.
             self.tell_at.store(usize::MAX, Ordering::SeqCst);
             self.budget.post(shards, || Command::Resume { outbox: self.id });
         }
@@ -208,8 +212,8 @@ impl Outbox {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether a message of this weight may be queued, `pending` bytes being on their way to this connection and
-    /// `elsewhere` bytes to any, this one included.
+    /// Whether a message of this weight may be queued. `pending` bytes are about to be queued for this connection, and
+    /// `elsewhere` bytes for all connections including this one.
     pub(crate) fn admits(&self, weight: usize, pending: usize, elsewhere: usize) -> Admission {
         let free = self.budget.free(self.proven.load(Ordering::Relaxed), elsewhere);
         let mark = OutboundBudget::mark(free);
@@ -218,40 +222,40 @@ impl Outbox {
             return Admission::Yes;
         }
         if queued > 0 {
-            // What is larger than its share waits until nothing else is there.
+            // A message that is large relative to the connection's share waits until the queue is empty.
             return Admission::Drained(if weight <= mark / 2 { mark / 4 } else { 0 });
         }
-        // A message larger than the whole budget passes alone.
+        // A message larger than the whole budget is admitted when nothing else is queued.
         let is_alone = self.budget.used_bytes() + elsewhere == 0;
         if weight <= free || is_alone { Admission::Yes } else { Admission::Room }
     }
 
-    /// The peer has acknowledged a message, which it must have read.
+    /// Records that the peer has acknowledged a message, which lets this connection use the budget's reserve.
     pub fn prove(&self) {
         if !self.proven.load(Ordering::Relaxed) {
             self.proven.store(true, Ordering::Relaxed);
         }
     }
 
-    /// The peer takes nothing at the moment: whatever it has read before counts no longer.
+    /// Records that the peer has stopped reading, which withdraws its access to the budget's reserve.
     pub fn doubt(&self) {
         self.proven.store(false, Ordering::Relaxed);
     }
 
-    /// The connection says whether what it is given will wait.
+    /// Sets whether the connection is slow. Messages for a slow connection are copied out of their shared blocks.
     pub fn set_slow(&self, slow: bool) {
         self.slow.store(slow, Ordering::SeqCst);
     }
 
-    /// Whether memory that this connection holds is waited for.
+    /// Whether this connection holds memory while topics are waiting for the budget.
     pub fn is_in_the_way(&self) -> bool {
         self.bytes() > 0 && self.budget.is_contended()
     }
 
-    /// The connection is gone: what is queued and what comes later is dropped.
+    /// Marks the connection as gone. Queued items and all later items are dropped.
     pub fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
-        // Outside the lock: much may be freed.
+        // Drop outside the lock, because this may free a lot of memory.
         let queued = std::mem::take(&mut *self.queue.lock());
         drop(queued);
         drop(self.take_probes());
@@ -262,8 +266,8 @@ impl Outbox {
         self.closed.load(Ordering::SeqCst)
     }
 
-    /// Asks the peer whether it is still there, for as long as `limit`; a connection whose peer does not answer is closed by
-    /// its owner. Zero: whoever has not closed counts as being there.
+    /// Probes whether the peer is still there. The connection's task closes a connection whose peer does not answer
+    /// within `limit`. With a zero `limit`, any connection that is not closed counts as alive.
     pub async fn is_alive(&self, limit: Duration) -> bool {
         if self.is_closed() || limit.is_zero() {
             return !self.is_closed();
@@ -271,7 +275,7 @@ impl Outbox {
         let (answer, heard) = oneshot::channel();
         self.probes.lock().push(answer);
         self.wake();
-        // The connection keeps to the limit; more is only waited for when nobody looks after the outbox.
+        // The connection enforces `limit`. The longer timeout fires only if no task serves the outbox.
         match tokio::time::timeout(limit * 2, heard).await {
             Ok(Ok(())) => true,
             Ok(Err(_)) => false,
@@ -279,13 +283,13 @@ impl Outbox {
         }
     }
 
-    /// Those who want to know whether the peer is still there: answered when something comes from it, dropped when it is
-    /// given up.
+    /// Takes the pending liveness probes. The connection answers them when it receives anything from the peer, and
+    /// drops them when it gives up.
     pub fn take_probes(&self) -> Vec<oneshot::Sender<()>> {
         std::mem::take(&mut *self.probes.lock())
     }
 
-    /// Appends a turn's worth of items and wakes the connection once.
+    /// Appends the items of one loop iteration and wakes the connection once.
     pub(crate) fn push_all(&self, items: &mut Vec<Outgoing>) {
         if items.is_empty() {
             return;
@@ -311,18 +315,19 @@ impl Outbox {
         self.notify.notify_one();
     }
 
-    /// Asks for a [`Command::Resume`] to `shard` once no more than `left` bytes are left. Answers false when that is so
-    /// already.
+    /// Requests a [`Command::Resume`] to `shard` once at most `left` bytes are queued. Returns false if that is already
+    /// the case.
     pub(crate) fn await_drained(&self, shard: usize, left: usize) -> bool {
         self.tell_at.fetch_min(left, Ordering::SeqCst);
         self.waiting.fetch_or(1 << shard, Ordering::SeqCst);
-        // The connection may have drained between the look and the mark: then nobody would come back for the mark.
+        // The connection may have drained between the admission check and this registration; then no notification would
+        // follow.
         self.bytes.load(Ordering::SeqCst) > left
     }
 }
 
 impl Outgoing {
-    /// Copies what it carries out of its block.
+    /// Copies a message's entry out of its shared block; see [`unpinned`].
     pub fn unpin(&mut self) {
         if let Outgoing::Message(message) = self {
             message.entry = unpinned(std::mem::take(&mut message.entry));
@@ -332,7 +337,7 @@ impl Outgoing {
 
 impl Drop for Outbox {
     fn drop(&mut self) {
-        // What was pushed while it was being closed.
+        // Release the items that were pushed concurrently with `close`.
         self.budget.release(*self.bytes.get_mut());
     }
 }

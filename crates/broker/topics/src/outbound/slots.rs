@@ -1,4 +1,5 @@
-//! A shard's side of the outboxes: what a turn has for each connection, handed over once at the turn's end.
+//! A shard's side of the outboxes. It collects the output for each connection and hands it over once, at the end of the
+//! loop iteration.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,29 +14,29 @@ pub(crate) struct OutSlot(usize);
 
 struct Slot {
     outbox: Arc<Outbox>,
-    /// Producers and consumers of this shard that send through it.
+    /// The number of this shard's producers and consumers that use the outbox.
     users: usize,
     items: Vec<Outgoing>,
     bytes: usize,
-    /// Topics that have something for it and wait until it has drained.
+    /// Topics that have messages for the outbox and wait for it to drain.
     stalled: Stalled,
 }
 
-/// When a connection has drained, so many of the topics that wait for it go on at once. The others follow while it has room: thousands would
-/// each read a part of their backlogs, and drop it.
+/// How many waiting topics resume at once when a connection has drained. The others follow while it has capacity;
+/// otherwise thousands of topics would each read part of their backlog and discard it.
 const RESUMED_AT_ONCE: usize = 8;
 
-/// Topics, each once, in the order in which they came: the first ones may take all the room that there is.
+/// A FIFO set of waiting topics. Order matters because the first topics may use up all the capacity.
 #[derive(Default)]
 struct Stalled {
     order: VecDeque<u64>,
     all: FxHashSet<u64>,
-    /// So many of the first have waited since before the connection last drained.
+    /// The number of topics at the front that were already waiting when the connection last drained.
     due: usize,
 }
 
 impl Stalled {
-    /// Whether it is new.
+    /// Returns true if the topic was not already waiting.
     fn insert(&mut self, topic: u64) -> bool {
         let is_new = self.all.insert(topic);
         self.order.extend(is_new.then_some(topic));
@@ -53,6 +54,7 @@ impl Stalled {
     }
 }
 
+/// The outboxes that one shard uses, with the output of the current loop iteration.
 pub(crate) struct Outboxes {
     shard: usize,
     slots: Vec<Option<Slot>>,
@@ -60,16 +62,16 @@ pub(crate) struct Outboxes {
     by_id: FxHashMap<u64, usize>,
     /// Slots with items.
     dirty: Vec<usize>,
-    /// Slots that were found congested in this turn, and down to which they must drain.
+    /// Slots found congested in this loop iteration, each with the byte count it must drain to.
     congested: Vec<(usize, usize)>,
-    /// Slots that have drained and may have more topics that are due; they take turns.
+    /// Slots that have drained and may have more topics to resume, served round-robin.
     resuming: VecDeque<usize>,
     budget: Arc<OutboundBudget>,
-    /// In all slots, not handed over yet.
+    /// Bytes in all slots that are not handed over yet.
     bytes: usize,
     /// Topics that wait for memory that other connections hold.
     starved: FxHashSet<u64>,
-    /// Some of them came in this turn.
+    /// A topic was added to `starved` in this loop iteration.
     asks_for_room: bool,
 }
 
@@ -90,7 +92,7 @@ impl Outboxes {
         }
     }
 
-    /// Every call is undone by one of [`Self::release`].
+    /// Adds a user of the outbox. Each call must be matched by one [`Self::release`].
     pub(crate) fn register(&mut self, outbox: &Arc<Outbox>) -> OutSlot {
         let index = *self.by_id.entry(outbox.id()).or_insert_with(|| {
             let slot =
@@ -113,7 +115,7 @@ impl Outboxes {
     pub(crate) fn release(&mut self, slot: OutSlot) {
         self.slot(slot).users -= 1;
         if self.slot(slot).users == 0 {
-            // What the last user had to say must still go out.
+            // The last user's pending items must still be sent.
             self.hand_over(slot.0);
             if let Some(slot_data) = self.slots[slot.0].take() {
                 self.by_id.remove(&slot_data.outbox.id());
@@ -141,20 +143,20 @@ impl Outboxes {
         }
     }
 
-    /// Pushes something for a connection that may have no users here.
+    /// Pushes an item to a connection that may have no producer or consumer on this shard.
     pub(crate) fn say(&mut self, outbox: &Arc<Outbox>, item: Outgoing) {
         let slot = self.register(outbox);
         self.push(slot, item);
         self.release(slot);
     }
 
-    /// Hands over what was pushed, before the turn ends: what a reply of this turn must not overtake.
+    /// Hands over the slot's items before the loop iteration ends, so that a reply sent in this iteration cannot
+    /// overtake them.
     pub(crate) fn say_now(&mut self, slot: OutSlot) {
         self.hand_over(slot.0);
     }
 
-    /// Whether the connection may be given a message of this weight. If not, `topic` hears of it again when it is worth
-    /// trying.
+    /// Whether the connection can take a message of this weight. If not, `topic` is resumed when a retry is worthwhile.
     pub(crate) fn admits(&mut self, slot: OutSlot, weight: usize, topic: u64) -> bool {
         let elsewhere = self.bytes;
         let data = self.slot(slot);
@@ -174,7 +176,7 @@ impl Outboxes {
         }
     }
 
-    /// The first of the topics that wait for this outbox. [`Self::next_resumed`] has the others.
+    /// Returns the first topics that wait for this outbox. [`Self::next_resumed`] returns the others.
     pub(crate) fn resumed(&mut self, outbox: u64) -> Vec<u64> {
         self.by_id.get(&outbox).copied().map_or_else(Vec::new, |index| self.resume(index))
     }
@@ -189,12 +191,12 @@ impl Outboxes {
         first
     }
 
-    /// Whether [`Self::next_resumed`] is worth asking.
+    /// Whether [`Self::next_resumed`] may return a topic.
     pub(crate) fn is_resuming(&self) -> bool {
         !self.resuming.is_empty()
     }
 
-    /// Another topic whose connection has drained, and still has room.
+    /// Returns another waiting topic whose connection has drained and still has capacity.
     pub(crate) fn next_resumed(&mut self) -> Option<u64> {
         while let Some(index) = self.resuming.pop_front() {
             let Some(slot) = self.slots[index].as_mut().filter(|slot| slot.stalled.due > 0) else { continue };
@@ -208,22 +210,23 @@ impl Outboxes {
         None
     }
 
-    /// The topics that wait for memory that other connections hold.
+    /// Takes the topics that wait for memory that other connections hold.
     pub(crate) fn starved(&mut self) -> Vec<u64> {
         if self.starved.is_empty() {
             return Vec::new();
         }
-        // Whoever is refused again says so.
+        // A topic that is denied again registers again.
         self.budget.give_up(self.shard);
         self.starved.drain().collect()
     }
 
-    /// Whether this turn has had nothing for any connection.
+    /// Whether this loop iteration has produced no output for any connection.
     pub(crate) fn is_empty(&self) -> bool {
         self.dirty.is_empty()
     }
 
-    /// Hands everything over. Returns topics that can go on because their outbox has drained meanwhile.
+    /// Hands all items to their outboxes. Returns the topics that can resume because their outbox has drained
+    /// meanwhile.
     pub(crate) fn flush(&mut self) -> Vec<u64> {
         for at in 0..self.dirty.len() {
             self.hand_over(self.dirty[at]);
@@ -260,7 +263,7 @@ mod tests {
         assert_eq!([9, 2, 9, 5, 1].map(|topic| stalled.insert(topic)), [true, true, false, true, true]);
         stalled.due = 4;
         assert_eq!(stalled.next_due(), Some(9));
-        assert!(stalled.insert(9), "it waits again, behind the others and for the next time");
+        assert!(stalled.insert(9), "it waits again, after the others and for the next drain");
         assert_eq!(std::iter::from_fn(|| stalled.next_due()).collect::<Vec<_>>(), [2, 5, 1]);
     }
 }

@@ -1,6 +1,6 @@
-//! What is done to many topics in a row: a few in each turn, so that no publish waits for all of them.
+//! Rounds: operations on many topics, spread over loop iterations so that no publish waits for a whole round.
 //!
-//! A topic hears every second that time passes. In a shard with many, one in which nothing has happened for a while hears it less often.
+//! A topic is ticked every second. In a shard with many topics, an idle topic is ticked less often.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,17 +13,18 @@ use tokio::sync::oneshot;
 use super::{Ground, Shard, shrink};
 use crate::topic::{MAX_TICKS_APART, Topic};
 
-/// Some 100 µs of work.
+/// Topics visited per loop iteration, which is about 100 µs of work.
 const VISITS_PER_TURN: usize = 128;
 
-/// So many quiet topics tick in a second, as long as each does within [`MAX_TICKS_APART`].
+/// How many idle topics are ticked per second, provided that each is ticked within [`MAX_TICKS_APART`] seconds.
 const QUIET_PER_TICK: usize = 1024;
 
+/// The operation that a round performs on each topic.
 pub(super) enum Visit {
     Tick,
     DeleteIfInactive,
     CloseIfUnused,
-    /// Answered after the last one.
+    /// The sender is notified after the last topic.
     CheckQuotas(oneshot::Sender<()>),
     OldestTransactions(Arc<[TxnId]>),
 }
@@ -37,9 +38,9 @@ struct Round {
 pub(super) struct Rounds {
     queue: VecDeque<Round>,
     ticks: u64,
-    /// They tick next time, whoever's turn it is.
+    /// Active topics, which are included in the next tick regardless of the rotation.
     lively: Vec<u64>,
-    /// Since when, by the monotonic clock, as of their last ticks.
+    /// Unused topics, each with the monotonic time since which it is unused, as of its last tick.
     unused: FxHashMap<u64, u64>,
 }
 
@@ -61,7 +62,7 @@ impl Rounds {
         self.queue.push_back(Round { visit, left: topics.into_iter() });
     }
 
-    /// Who of all topics ticks in this second.
+    /// Selects the topics to tick in this second.
     fn next_to_tick(&mut self, all: impl ExactSizeIterator<Item = u64>) -> Vec<u64> {
         self.ticks += 1;
         let mask = all.len().div_ceil(QUIET_PER_TICK).next_power_of_two().min(MAX_TICKS_APART) as u64 - 1;
@@ -72,7 +73,7 @@ impl Rounds {
         due
     }
 
-    /// Those that nobody has used for longest, beyond `max`.
+    /// Returns the least recently used topics that exceed the limit of `max` unused topics.
     fn surplus(&self, max: usize) -> Vec<u64> {
         let Some(last) = self.unused.len().checked_sub(max.saturating_add(1)) else { return Vec::new() };
         let mut all: Vec<(u64, u64)> = self.unused.iter().map(|(topic, since_ms)| (*since_ms, *topic)).collect();
@@ -93,7 +94,8 @@ impl<G: Ground> Shard<G> {
         }
     }
 
-    /// This turn's share. `work`: how many commands the turn had; long turns are few, and rounds must not fall behind.
+    /// Performs this loop iteration's share of the rounds. The share grows with `work`, the number of commands in the
+    /// iteration: long iterations are infrequent, and rounds must not fall behind.
     pub(super) fn go_round(&mut self, work: usize, now: Now) {
         let mut visits = VISITS_PER_TURN.max(work) * self.rounds.queue.len();
         while let Some(mut round) = self.rounds.queue.pop_front() {
@@ -112,7 +114,7 @@ impl<G: Ground> Shard<G> {
             match round.visit {
                 _ if round.left.len() > 0 => return self.rounds.queue.push_front(round),
                 Visit::Tick => self.rounds.begin(Visit::CloseIfUnused, self.rounds.surplus(self.max_unused_topics)),
-                // Who asked may have given up.
+                // The caller may have stopped waiting.
                 Visit::CheckQuotas(reply) => _ = reply.send(()),
                 Visit::DeleteIfInactive | Visit::CloseIfUnused | Visit::OldestTransactions(_) => {}
             }
@@ -148,7 +150,7 @@ mod tests {
                     ticks[topic as usize] += 1;
                 }
             }
-            assert_eq!(ticks[0], 32, "the lively one of {topics}");
+            assert_eq!(ticks[0], 32, "the active one of {topics}");
             assert!(ticks[1..].iter().all(|ticks| *ticks == quiet_ticks), "{topics}");
         }
     }

@@ -1,4 +1,4 @@
-//! Looks at open topics that neither open one nor count as its use.
+//! Read-only access to a shard's open topics. It neither opens a topic nor counts as using one.
 
 use managed_ledger::Now;
 use pulsar_proto::TopicName;
@@ -7,27 +7,28 @@ use rustc_hash::FxHashMap;
 use super::{MetricsDetail, PublishCounts, TopicMetrics, TopicStats};
 use crate::topic::{Env, Topic};
 
-/// A shard, which does nothing else meanwhile. Topics are named by their keys; one that has been closed is `None`.
+/// A view of a shard's open topics. The shard is blocked while it exists. Topics are addressed by key, and the methods
+/// return `None` for a closed topic.
 pub struct Survey<'a> {
     pub(crate) topics: &'a FxHashMap<u64, Box<Topic>>,
     pub(crate) env: &'a Env,
     pub(crate) now: Now,
 }
 
-/// What the statistics of all topics show of each.
+/// One topic's part of the broker-wide topic statistics.
 pub struct TopicLoad {
     pub topic: TopicName,
     pub stats: TopicStats,
     pub pending_adds: u64,
-    /// Entries that are not acknowledged, in the order of the subscriptions in `stats`.
+    /// The number of unacknowledged entries of each subscription, in the order of the subscriptions in `stats`.
     pub unacked_entries: Vec<u64>,
 }
 
-/// How long publishes took.
+/// Publish latency histograms.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Publishes {
     pub since_start: PublishCounts,
-    /// In the last whole window.
+    /// The histogram of the last complete statistics window.
     pub recent: PublishCounts,
 }
 
@@ -36,14 +37,17 @@ impl Survey<'_> {
         Some(self.topics.get(&key)?.name.clone())
     }
 
+    /// Returns the topic's values for `/metrics`.
     pub fn metrics(&self, key: u64, detail: MetricsDetail) -> Option<TopicMetrics> {
         Some(self.topics.get(&key)?.metrics(detail, self.now))
     }
 
+    /// Returns the topic's part of the broker-wide topic statistics.
     pub fn load(&self, key: u64) -> Option<TopicLoad> {
         Some(self.topics.get(&key)?.load(self.env, self.now))
     }
 
+    /// Returns the publish latencies of all topics of the shard.
     pub fn publishes(&self) -> Publishes {
         Publishes { since_start: self.env.publishes.read(), recent: self.env.publishes.recent() }
     }

@@ -1,4 +1,4 @@
-//! What topics and subscriptions tell about the transactions that they take part in.
+//! Statistics about the transactions that topics and subscriptions take part in.
 
 use std::collections::BTreeMap;
 
@@ -8,46 +8,47 @@ use transactions::TxnId;
 
 use super::TopicInternalStats;
 
-/// Of a topic, as far as its log has been read since it was opened.
+/// The state of a topic's transaction buffer, based on the part of the log read since the topic was opened.
 #[derive(Clone, Debug)]
 pub struct BufferStats {
     pub last_readable: Position,
-    /// When the topic was opened, and when it knew its open transactions, in Unix milliseconds.
+    /// When the topic was opened and when its open transactions were recovered, in Unix milliseconds.
     pub recovered_ms: (u64, u64),
     pub counts: TransactionCounts,
-    /// By coordinator: every transaction with a smaller sequence is over everywhere.
+    /// For each coordinator, the sequence number below which every transaction has ended everywhere.
     pub over_below: BTreeMap<u64, u64>,
-    /// Of the transaction that was asked about, while it is open.
+    /// The first message of the requested transaction, while that transaction is open.
     pub first_message: Option<Position>,
-    /// Of the same.
+    /// Whether the requested transaction is aborted.
     pub is_aborted: bool,
 }
 
+/// A topic's transaction counts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TransactionCounts {
     pub open: u64,
-    /// Since the topic was opened.
+    /// Transactions committed since the topic was opened.
     pub committed: u64,
-    /// Those of which the log has something.
+    /// Aborted transactions that still have entries in the log.
     pub aborted: u64,
 }
 
-/// Of a subscription.
+/// The state of a subscription's pending acknowledgements.
 #[derive(Clone, Debug)]
 pub struct PendingAckStats {
-    /// Of its log, in the original's words.
+    /// The state of the pending-ack log, under Pulsar's name for it.
     pub state: &'static str,
-    /// Transactions that hold something.
+    /// The number of transactions with pending acknowledgements.
     pub open: u64,
-    /// Who holds everything up to where.
+    /// The transaction and position of the pending cumulative acknowledgement.
     pub cumulative: Option<(TxnId, Position)>,
     /// As [`BufferStats::over_below`].
     pub over_below: BTreeMap<u64, u64>,
-    /// When the reading of its log began and ended, in Unix milliseconds; 0: not yet.
+    /// When recovery of the pending-ack log began and ended, in Unix milliseconds; 0 means not yet.
     pub recovered_ms: (u64, u64),
 }
 
-/// Whether a transaction holds a message.
+/// Whether a message has a pending transactional acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum MessageState {
     PendingAck,
@@ -57,7 +58,7 @@ pub enum MessageState {
     InvalidPosition,
 }
 
-/// Of the log of a coordinator, or of a subscription's pending acknowledgements.
+/// The internal statistics of a coordinator's transaction log or of a subscription's pending-ack log.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LogStats {

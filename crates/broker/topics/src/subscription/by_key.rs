@@ -1,4 +1,4 @@
-//! Key_shared: which entry goes to whom, and which has to wait.
+//! Key_Shared dispatch: decides which entry goes to which consumer and which has to wait.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use crate::consuming::{KeySharedMode, KeySharedPolicy, SubscriptionType};
 use crate::outbound::{Outboxes, Outgoing};
 use crate::stats::DrainingHash;
 
-/// Entries of one subscription that may wait for a consumer that declares their keys, about 80 bytes each.
+/// How many entries per subscription may wait for a consumer to declare their hash range. Each takes about 80 bytes.
 const MAX_UNCLAIMED: usize = 100_000;
 
-/// What a key_shared subscription tells about itself.
+/// A Key_Shared subscription's key assignment, for statistics.
 pub(crate) struct KeyShares<'a> {
     keyed: &'a Keyed,
-    /// Inclusive ranges of hashes by the consumer's key in the shard.
+    /// Inclusive hash ranges, indexed by the consumer's key in the shard.
     pub ranges: BTreeMap<u64, Vec<(u32, u32)>>,
     draining: BTreeMap<u64, Vec<DrainingHash>>,
 }
@@ -68,7 +68,7 @@ impl Subscription {
         let checked = match (sub_type, &self.mode) {
             (SubscriptionType::Shared | SubscriptionType::Failover, _) => return Ok(()),
             (SubscriptionType::Exclusive, _) if wanted.ranges.is_empty() => return Ok(()),
-            // An exclusive consumer with ranges is given what is in them, and the rest to nobody.
+            // An Exclusive consumer with ranges receives only the messages in them; the others are skipped.
             (SubscriptionType::Exclusive, _) => Selector::new(KeySharedMode::Sticky, None).check_add(&wanted.ranges),
             (SubscriptionType::KeyShared, Some(Mode::KeyShared(keyed))) if !self.consumers.is_empty() => {
                 self.check_policy(&keyed.policy, wanted)?;
@@ -97,7 +97,7 @@ impl Subscription {
         })
     }
 
-    /// The consumer that keeps one of this kind out.
+    /// The consumer that prevents a consumer with this type and key policy from joining.
     pub(crate) fn rival(&self, sub_type: SubscriptionType, wanted: &KeySharedPolicy) -> Option<&Consumer> {
         match (sub_type, &self.mode) {
             (SubscriptionType::Exclusive, Some(Mode::Exclusive(_))) => self.active_consumer(),
@@ -111,7 +111,7 @@ impl Subscription {
         }
     }
 
-    /// All consumers agree on how keys are spread.
+    /// Checks that the new consumer agrees with the existing ones on the mode and on out-of-order delivery.
     fn check_policy(&self, present: &KeySharedPolicy, wanted: &KeySharedPolicy) -> Result<(), BrokerError> {
         let difference = if present.mode != wanted.mode {
             let (present, wanted) = (present.mode.name(), wanted.mode.name());
@@ -136,14 +136,15 @@ impl Subscription {
         Err(BrokerError::new(BrokerErrorKind::ConsumerBusy, message))
     }
 
-    /// An entry that its consumer has lost is to be sent again.
+    /// Queues an entry that was taken from its consumer for redelivery.
     pub(super) fn give_back(&mut self, position: Position, pending: Pending) {
         self.replay.insert(position, pending.key_slot);
         self.release(pending.consumer, pending.key_slot);
         self.offer(pending.key_slot);
     }
 
-    /// The consumer has one entry of the slot less. True: others may have what waits of the slot.
+    /// Records that the consumer has one unacknowledged entry fewer in the slot. Returns true if the slot's waiting
+    /// entries can now go to another consumer.
     pub(super) fn release(&mut self, key: u64, key_slot: Option<Slot>) -> bool {
         let (Some(Mode::KeyShared(keyed)), Some(slot)) = (&mut self.mode, key_slot) else { return false };
         let free = keyed.release(slot, key) && self.replay.holds(slot);
@@ -159,7 +160,8 @@ impl Subscription {
         }
     }
 
-    /// The slots of a consumer of which entries wait. No others change hands when it comes or goes.
+    /// The consumer's slots that have waiting entries. When the consumer joins or leaves, no other waiting entries
+    /// change consumer.
     pub(super) fn waiting_slots_of(&self, key: u64) -> Vec<Slot> {
         match &self.mode {
             Some(Mode::KeyShared(keyed)) if self.replay.len() > 0 => {
@@ -169,19 +171,19 @@ impl Subscription {
         }
     }
 
-    /// These slots have other consumers than before.
+    /// Offers the waiting entries of these slots to their new consumers.
     pub(super) fn offer_anew(&mut self, slots: Vec<Slot>) {
         slots.into_iter().for_each(|slot| self.offer(Some(slot)));
     }
 
-    /// The consumer may have become willing to take what waits for it.
+    /// Marks the consumer as possibly able to take its waiting entries again.
     pub(super) fn wake(&mut self, key: u64) {
         if self.replay.len() > 0 {
             self.replay.wake(key);
         }
     }
 
-    /// The first entry that waits and that its consumer can take.
+    /// The first waiting entry that its consumer can take.
     fn first_to_take(&mut self, out: &mut Outboxes) -> Option<Position> {
         let mut from = Position::EARLIEST;
         while let Some((position, key)) = self.replay.next_awake(from) {
@@ -195,13 +197,13 @@ impl Subscription {
         None
     }
 
-    /// Whether what waits of the slot is for a consumer that can take it.
+    /// Whether the slot's waiting entries are offered to a consumer that can take them.
     pub(super) fn is_taken(&self, slot: Slot, out: &mut Outboxes) -> bool {
         let consumer = self.replay.offered_to(slot).and_then(|key| self.consumers.get(key));
         consumer.is_some_and(|consumer| consumer.is_able(0, self.topic, out))
     }
 
-    /// How many entries may be passed over.
+    /// The maximum number of entries that may be set aside in the replay queue.
     fn look_ahead(&self) -> usize {
         let limits = &self.limits;
         let consumers = self.consumers.len();
@@ -216,20 +218,22 @@ impl Subscription {
         }
     }
 
-    /// How many entries are passed over because their consumer cannot take them.
+    /// The number of entries set aside because their consumer cannot take them.
     fn passed_over(&self) -> usize {
-        // Keys that no consumer declares would hold up all others for ever.
+        // Keys that no consumer has declared are not counted, because they would block all other keys forever.
         self.replay.len() - self.replay.unclaimed().min(MAX_UNCLAIMED)
     }
 
-    /// Somebody could take more, but nothing of what waits; and that is not too much yet.
+    /// Whether a consumer has permits but can take none of the waiting entries, and more entries may still be set
+    /// aside.
     pub(super) fn lacks_other_keys(&mut self, out: &mut Outboxes) -> bool {
         self.passed_over() < self.look_ahead().saturating_add(PORTION)
             && self.consumers.permits(1, 0, self.topic, out) > 0
             && self.first_to_take(out).is_none()
     }
 
-    /// Entries that wait go before new ones, and those that have to wait longer are not read.
+    /// Chooses the next read. Waiting entries go before new ones, and entries that cannot be delivered yet are not
+    /// read.
     pub(super) fn wish_for_keys(&mut self, out: &mut Outboxes) -> Option<Wish> {
         let most = self.consumers.permits(self.limits.read_entries, 0, self.topic, out);
         if most == 0 {
@@ -238,7 +242,7 @@ impl Subscription {
         if !self.failed_replay.waits
             && let Some(from) = self.first_to_take(out)
         {
-            // Up to the last one that somebody can take, of so many as one read may bring.
+            // Read up to the last deliverable entry within the size limit of one read.
             let is_near = |position: &Position| {
                 position.ledger == from.ledger && position.entry.0 - from.entry.0 < self.limits.read_entries as i64
             };
@@ -255,8 +259,8 @@ impl Subscription {
         (room > 0).then_some(Wish { kind: ReadKind::Next, from: self.read_position, entries: most.min(room) })
     }
 
-    /// Sends the entry to the consumer that has its key, or passes it over. False: it stays where it was, and so does what
-    /// follows.
+    /// Sends the entry to the consumer that owns its key, or sets it aside. Returns false if dispatch must stop at this
+    /// entry.
     pub(super) fn deliver_by_key(
         &mut self,
         kind: ReadKind,
@@ -288,10 +292,10 @@ impl Subscription {
             return true;
         }
         match kind {
-            // It waits where it is, and others of the same read may go.
+            // The entry stays in the replay queue, and other entries of the same read may still be sent.
             ReadKind::Replay => true,
             ReadKind::Next if self.passed_over() >= self.look_ahead() => false,
-            // Passed over, so that the others get theirs; without others that would help nobody.
+            // Set the entry aside so that other consumers can proceed. That is pointless if none of them has permits.
             ReadKind::Next => {
                 let helps = self.consumers.permits(1, 0, self.topic, out) > 0;
                 if helps {
@@ -304,7 +308,8 @@ impl Subscription {
         }
     }
 
-    /// Whether the consumer can take this entry now. If only its connection has no room, this is remembered.
+    /// Whether the consumer can take this entry now. If only its connection is full, the entry's weight is recorded in
+    /// the consumer.
     fn can_take(&mut self, key: u64, entry: &Deliverable, out: &mut Outboxes) -> bool {
         let weight = Outgoing::message_weight(entry.payload.len());
         let asked = self.consumers.change(key, |consumer| {

@@ -1,21 +1,22 @@
-//! A chunked message of a shared subscription goes to one consumer as a whole: nobody can put together chunks that others
-//! have.
+//! Sends all chunks of a message on a Shared subscription to the same consumer, because a client can only reassemble
+//! chunks it has received.
 
 use std::collections::VecDeque;
 
 use pulsar_proto::entry_facts::Chunk;
 
-/// So many messages may be under way; then the oldest is forgotten, and the rest of it may go to anybody.
+/// Maximum number of incomplete messages tracked. Beyond it the oldest is forgotten, and its remaining chunks may go to
+/// any consumer.
 const MOST: usize = 1000;
 
-/// Messages of which chunks were sent and others were not, with the key of their consumer.
+/// The partly sent chunked messages, each with the key of its consumer.
 #[derive(Default)]
 pub(super) struct Chunks {
     under_way: VecDeque<(u64, u64)>,
 }
 
 impl Chunks {
-    /// Who has got earlier chunks of the message.
+    /// The consumer that received the earlier chunks of this message.
     pub(super) fn consumer(&self, chunk: Chunk) -> Option<u64> {
         self.under_way.iter().find(|(message, _)| *message == chunk.message).map(|(_, consumer)| *consumer)
     }
@@ -25,7 +26,7 @@ impl Chunks {
         match (place, chunk.is_last) {
             (Some(place), true) => _ = self.under_way.remove(place),
             (Some(place), false) => self.under_way[place].1 = consumer,
-            // The end of a message that was broken off.
+            // The last chunk of a message whose earlier chunks are not tracked.
             (None, true) => {}
             (None, false) => {
                 if self.under_way.len() >= MOST {
@@ -36,7 +37,7 @@ impl Chunks {
         }
     }
 
-    /// What the consumer has is sent again, to anybody.
+    /// Forgets the consumer's messages; their chunks are redelivered to any consumer.
     pub(super) fn forget(&mut self, consumer: u64) {
         self.under_way.retain(|(_, other)| *other != consumer);
     }

@@ -10,17 +10,17 @@ use crate::outbound::{OutSlot, Outboxes};
 use crate::producing::Peer;
 use crate::topic::Rates;
 
-/// What the dispatcher knows of a consumer.
+/// The dispatcher's state for one consumer.
 pub(crate) struct Consumer {
     /// Unique in the shard.
     pub key: u64,
-    /// The client's, unique on its connection.
+    /// The id chosen by the client, unique on its connection.
     pub consumer_id: u64,
     pub slot: OutSlot,
     pub name: Arc<str>,
-    /// 0 comes first.
+    /// The priority level; 0 is the highest.
     pub priority: i32,
-    /// Echoed in messages.
+    /// The consumer epoch, which is echoed in dispatched messages.
     pub epoch: Option<u64>,
     pub peer: Peer,
     pub metadata: BTreeMap<String, String>,
@@ -31,32 +31,33 @@ pub(crate) struct Consumer {
     pub rates: Rates<4>,
     /// Messages that may still be sent. A whole batch goes out on the last permit, so it may be negative.
     pub(super) permits: i64,
-    /// Shared and key_shared only: entries sent that are not acknowledged.
+    /// The number of entries sent and not acknowledged. Only for Shared and Key_Shared subscriptions.
     pub(super) held: usize,
-    /// Their positions, among some that it holds no longer.
+    /// The positions of those entries, mixed with stale positions that the consumer no longer holds.
     pub(super) sent: VecDeque<Position>,
-    /// Their messages.
+    /// The number of unacknowledged messages in those entries.
     pub(super) unacked: u64,
-    /// Too much is unacknowledged: nothing more until half of it is.
+    /// The consumer has reached its limit of unacknowledged messages and gets nothing until it is down to half of the
+    /// limit.
     pub(super) blocked: bool,
-    /// Key_shared only: weight of the message for it that its connection had no room for, if that is what it waits for.
+    /// Key_Shared only: the weight of the message that the consumer's connection had no capacity for; otherwise 0.
     pub(super) refused: usize,
 }
 
-/// The order of turns: by priority, then as they came.
+/// The round-robin order of consumers: by priority, then by join order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     pub priority: i32,
     pub key: u64,
 }
 
-/// An entry that a consumer has got.
+/// An entry that was sent to a consumer and is not acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pending {
     pub consumer: u64,
-    /// That are not acknowledged.
+    /// The number of unacknowledged messages in the entry.
     pub messages: u32,
-    /// Where keys have their consumers.
+    /// The slot of the entry's key, on a Key_Shared subscription.
     pub key_slot: Option<Slot>,
 }
 
@@ -112,11 +113,13 @@ impl Consumer {
         Rank { priority: self.priority, key: self.key }
     }
 
+    /// Whether the consumer has permits and is not blocked.
     pub(super) fn is_willing(&self) -> bool {
         self.permits > 0 && !self.blocked
     }
 
-    /// It would take a message of this weight, and one like the last that its connection had no room for.
+    /// Whether the consumer is ready and its connection has capacity for a message of this weight, and for the last one
+    /// that did not fit.
     pub(super) fn is_able(&self, weight: usize, topic: u64, out: &mut Outboxes) -> bool {
         #[cfg(test)]
         super::tests::LOOKS.with(|looks| looks.set(looks.get() + 1));

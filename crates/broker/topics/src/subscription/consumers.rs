@@ -1,6 +1,8 @@
-//! The consumers of a subscription: who can take something, whose turn it is, who holds which entry.
+//! The consumers of a subscription: which are ready, which is next in round-robin order, and which holds each
+//! unacknowledged entry.
 //!
-//! What happens for a message looks at no consumer but those it concerns, and those on the way whose connections are full.
+//! Handling a message touches only the consumers it concerns, plus those that are skipped because their connections are
+//! full.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -14,31 +16,35 @@ use small_collections::{FewMap, Unused};
 use super::consumer::{Consumer, Pending, Rank};
 use crate::outbound::{OutSlot, Outboxes};
 
-/// How many consumers are asked for their permits before a read.
+/// How many consumers' permits are summed to size a read.
 const ASKED: usize = 4;
 
-/// Invariants: `willing` has exactly those with permits that are not blocked; the consumer of what is `pending` is there, and has the
-/// position in its `sent`.
+/// The consumers of one subscription.
+///
+/// Invariants: `ready` contains exactly the consumers that have permits and are not blocked. The consumer of each
+/// `pending` entry exists and has the entry's position in its `sent`.
 #[derive(Default)]
 pub(crate) struct Consumers {
     by_key: FewMap<u64, Box<Consumer>>,
-    /// Keys, the best priority first.
+    /// Consumer keys, highest priority first.
     order: Vec<u64>,
     willing: BTreeSet<Rank>,
     /// How many consumers each connection has.
     connections: FewMap<OutSlot, usize>,
-    /// Shared and key_shared only: entries sent that are not acknowledged.
+    /// The entries sent and not acknowledged. Only for Shared and Key_Shared subscriptions.
     pending: FxHashMap<Position, Pending>,
-    /// Messages in `pending`.
+    /// The number of unacknowledged messages in `pending`.
     unacked: u64,
-    /// Whose turn it is, and how many entries of it are used up. That consumer may have left.
+    /// The current consumer in round-robin order, which may have left. `turn_entries` counts the entries it has
+    /// received in this turn.
     turn: Rank,
     turn_entries: usize,
-    /// Who has come since the others were told that the topic has ended; `None`: nobody was told.
+    /// The consumers that joined after the others were notified of the end of the topic; `None` if none has been
+    /// notified.
     untold: Option<Vec<u64>>,
 }
 
-/// In which order consumers stand. No two are equal.
+/// A total order of consumers in which no two are equal.
 pub(super) type Order = fn(&Consumer, &Consumer) -> Ordering;
 
 impl Unused for Consumers {
@@ -57,7 +63,7 @@ impl Consumers {
         self.order.is_empty()
     }
 
-    /// The best priority first.
+    /// Iterates over the consumers, highest priority first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Consumer> {
         self.order.iter().map(|key| &*self.by_key[key])
     }
@@ -66,7 +72,7 @@ impl Consumers {
         &self.order
     }
 
-    /// Keys of those with the best priority.
+    /// The keys of the consumers with the highest priority.
     pub(super) fn best(&self) -> &[u64] {
         let best = self.iter().next().map(|first| first.priority);
         &self.order[..self.order.partition_point(|key| Some(self.by_key[key].priority) == best)]
@@ -76,7 +82,8 @@ impl Consumers {
         self.by_key.get(&key).map(Box::as_ref)
     }
 
-    /// The only way to change a consumer. `None`: it is not there.
+    /// Modifies a consumer and keeps `ready` up to date; all changes must go through here. Returns `None` if the
+    /// consumer does not exist.
     pub(super) fn change<R>(&mut self, key: u64, change: impl FnOnce(&mut Consumer) -> R) -> Option<R> {
         let consumer = self.by_key.get_mut(&key)?;
         let was_willing = consumer.is_willing();
@@ -89,7 +96,7 @@ impl Consumers {
         Some(result)
     }
 
-    /// Adds one that has no permits yet.
+    /// Adds a consumer that has no permits yet.
     pub(super) fn insert(&mut self, consumer: Consumer, order: Order) {
         if self.is_empty() {
             self.turn = consumer.rank();
@@ -103,7 +110,7 @@ impl Consumers {
         self.by_key.insert(consumer.key, Box::new(consumer));
     }
 
-    /// Removes one that holds nothing.
+    /// Removes a consumer that holds no unacknowledged entries.
     pub(super) fn remove(&mut self, key: u64, order: Order) -> Option<Box<Consumer>> {
         self.order.remove(self.place(self.get(key)?, order));
         let consumer = self.by_key.remove(&key)?;
@@ -118,14 +125,15 @@ impl Consumers {
         self.order.partition_point(|other| order(&self.by_key[other], consumer).is_lt())
     }
 
-    /// Those who have not heard that the topic has ended, and will now.
+    /// Returns the consumers that have not been notified of the end of the topic, and marks them as notified.
     pub(super) fn take_untold(&mut self) -> Vec<u64> {
         self.untold.replace(Vec::new()).unwrap_or_else(|| self.order.clone())
     }
 
-    /// About how many messages of this weight could be sent, up to `most`. 0 is exact, and `topic` hears when connections have drained.
+    /// Estimates how many messages of this weight could be sent, up to `most`. A result of 0 is exact, and `topic` is
+    /// resumed when full connections have drained.
     pub(super) fn permits(&self, most: usize, weight: usize, topic: u64, out: &mut Outboxes) -> usize {
-        // Thousands may share a connection that is full.
+        // Check the connections first, because thousands of consumers may share one that is full.
         if self.willing.len() > self.connections.len()
             && !self.connections.keys().any(|slot| out.admits(*slot, weight, topic))
         {
@@ -137,7 +145,7 @@ impl Consumers {
         for (consumer, asked) in able.zip(1..) {
             permits = permits.saturating_add(usize::try_from(consumer.permits).unwrap_or(usize::MAX));
             if permits >= most || asked == ASKED {
-                // Each of the others has one at least.
+                // Each remaining ready consumer has at least one permit.
                 return permits.saturating_add(self.willing.len() - asked).min(most);
             }
         }
@@ -150,7 +158,8 @@ impl Consumers {
         self.turn_entries = 0;
     }
 
-    /// Who gets the next entry: round robin, `each` entries in a turn, in the first priority level that has somebody who `is_able`.
+    /// Chooses the consumer for the next entry: round-robin with `each` entries per turn, in the highest priority level
+    /// that has a consumer for which `is_able` is true.
     pub(super) fn take_turn(&mut self, each: usize, mut is_able: impl FnMut(&Consumer) -> bool) -> Option<u64> {
         let mut is_able = |rank: &Rank| self.by_key.get(&rank.key).is_some_and(|consumer| is_able(consumer));
         let mut first = *self.willing.first()?;
@@ -176,7 +185,7 @@ impl Consumers {
         self.unacked
     }
 
-    /// In no order.
+    /// The positions of the unacknowledged entries, in arbitrary order.
     pub(super) fn pending(&self) -> impl Iterator<Item = Position> {
         self.pending.keys().copied()
     }
@@ -185,13 +194,13 @@ impl Consumers {
         self.pending.get(&position).map(|pending| pending.consumer)
     }
 
-    /// An entry that nobody holds is being sent.
+    /// Records that an entry is being sent to a consumer. No consumer may hold it yet.
     pub(super) fn hold(&mut self, position: Position, pending: Pending) {
         let Some(consumer) = self.by_key.get_mut(&pending.consumer) else { return };
         if consumer.sent.len() > 2 * consumer.held + 16 {
             let mut sent = Vec::from(std::mem::take(&mut consumer.sent));
             sent.retain(|position| self.pending.get(position).is_some_and(|held| held.consumer == pending.consumer));
-            // What was asked for again may have come to the same consumer.
+            // A redelivered entry may have gone to the same consumer again.
             sent.sort_unstable();
             sent.dedup();
             consumer.sent = sent.into();
@@ -201,10 +210,10 @@ impl Consumers {
         consumer.unacked += u64::from(pending.messages);
         self.unacked += u64::from(pending.messages);
         let before = self.pending.insert(position, pending);
-        debug_assert!(before.is_none(), "{position} is sent while somebody holds it");
+        debug_assert!(before.is_none(), "{position} is sent while a consumer holds it");
     }
 
-    /// Only so many messages of the entry count any more. The part of it that has ceased to.
+    /// Lowers the entry's count of unacknowledged messages to `remaining`. Returns the part that was removed.
     pub(super) fn reduce(&mut self, position: Position, remaining: u32) -> Option<Pending> {
         let pending = self.pending.get_mut(&position)?;
         let messages = pending.messages.saturating_sub(remaining);
@@ -214,7 +223,7 @@ impl Consumers {
         Some(Pending { messages, ..*pending })
     }
 
-    /// Takes the entry from whoever holds it.
+    /// Takes the entry from the consumer that holds it.
     pub(super) fn take(&mut self, position: Position) -> Option<Pending> {
         let pending = self.pending.remove(&position)?;
         let consumer = self.by_key.get_mut(&pending.consumer)?;
@@ -229,7 +238,7 @@ impl Consumers {
         Some(pending)
     }
 
-    /// Takes those of the positions that the consumer holds, or all that it does.
+    /// Takes from the consumer those of `positions` that it holds, or all its entries if `positions` is `None`.
     pub(super) fn take_from(&mut self, key: u64, positions: Option<&[Position]>) -> Vec<(Position, Pending)> {
         let positions = match positions {
             Some(positions) => positions.to_vec(),

@@ -1,6 +1,6 @@
-//! Messages that were read before their time (`deliverAfter`, `deliverAt`).
+//! Delayed delivery: messages that were read before their delivery time (`deliverAfter`, `deliverAt`).
 //!
-//! An [`Index`] keeps them by when they are due. When that has come they join what has to be sent again, a portion at a time.
+//! An [`Index`] orders them by delivery time. When they are due, they move to the replay queue in batches.
 
 use delayed_delivery::{Cursor, Delay, Index};
 use managed_ledger::Position;
@@ -8,25 +8,27 @@ use managed_ledger::Position;
 use super::{Deliverable, Mode, ReadKind, Subscription};
 use crate::outbound::Outboxes;
 
-/// Entries that are let go at once. The next follow when consumers have taken them.
+/// How many due entries are released at once. The next batch follows when consumers have taken them.
 pub(super) const PORTION: usize = 4096;
 
-/// So many that wait to be sent are looked through for one read.
+/// How many entries of the replay queue are scanned to plan one read.
 const LOOKED_THROUGH: usize = 1000;
 
-/// Of a subscription that has come upon a delayed message.
+/// The delayed-delivery state of a subscription that has seen a delayed message.
 #[derive(Default)]
 pub(crate) struct Delayed {
     pub index: Index,
-    /// Tokens with which the cursor is deleted as soon as the ledgers of the index are.
+    /// Tokens of cursor deletions that wait until the index's ledgers are deleted.
     pub deletions: Vec<u64>,
-    /// The next read goes through the managed ledger, which knows what its failure means, and keeps what nobody takes.
+    /// The next read must go through the managed ledger, which can interpret read errors and caches the entries that no
+    /// consumer takes.
     pub gathering_failed: bool,
-    /// When the last round began, in which all goes that was due by then. Unix milliseconds, as all times here.
+    /// When the last release round began; a round releases everything due by then. Like all times here, in Unix
+    /// milliseconds.
     round_ms: Option<u64>,
-    /// When there is something to do without anything else happening.
+    /// When the next release is due, even without any other event.
     wake_ms: Option<u64>,
-    /// The index was dropped while the reader stood there: what it finds before may be under way.
+    /// The read position at the time the index was discarded. Entries before it may already be in flight.
     read_before: Option<Position>,
 }
 
@@ -46,12 +48,13 @@ impl Delayed {
 }
 
 impl Subscription {
-    /// Keeps an entry that is not due, if it is one. Only with shared and key_shared consumers: others get everything in order.
+    /// Adds the entry to the index and returns true if it is not due yet. This applies only to Shared and Key_Shared
+    /// subscriptions; the others deliver everything in order.
     pub(super) fn delay(&mut self, kind: ReadKind, entry: &Deliverable, now_ms: u64) -> bool {
         let (Some(at_ms), Some(limits), ReadKind::Next) = (entry.deliver_at_ms, self.limits.delays, kind) else {
             return false;
         };
-        // Of those that are overdue, one from the log must not overtake those in the index.
+        // An overdue entry from the log must not overtake overdue entries in the index.
         let first_ms = self.delays.as_ref().and_then(|delayed| delayed.index.first_ms());
         let is_behind_others = first_ms.is_some_and(|first_ms| first_ms <= at_ms);
         if !self.is_shared() || at_ms <= now_ms + limits.early_ms && !is_behind_others {
@@ -63,7 +66,8 @@ impl Subscription {
         true
     }
 
-    /// Entries of its backlog that wait for their time. The index goes on counting some that are acknowledged.
+    /// The number of backlog entries whose delivery time has not come. It is capped at `backlog` because the index
+    /// still counts some acknowledged entries.
     pub(crate) fn delayed_of(&self, backlog: u64, now_ms: u64) -> u64 {
         self.delays.as_ref().map_or(0, |delayed| backlog.min(delayed.index.waiting(now_ms) as u64))
     }
@@ -72,7 +76,7 @@ impl Subscription {
         self.delays.as_ref().is_some_and(|delayed| delayed.index.holds_reader_up())
     }
 
-    /// Whether the reader leaves out an entry that it has come to, because that is sent in another way.
+    /// Whether the reader skips this entry because the index covers it or it is already in flight.
     pub(crate) fn leaves_out(&mut self, position: Position) -> bool {
         let Some(delayed) = &mut self.delays else { return false };
         delayed.index.pass(position);
@@ -85,7 +89,7 @@ impl Subscription {
             || self.withheld.contains_key(&position)
     }
 
-    /// Moves the reader behind what the index has. `last`: entry of the log.
+    /// Moves the read position past the entries that the index covers. `last` is the last entry of the log.
     pub(crate) fn step_over_delayed(&mut self, last: Position, cursor: &impl Cursor) {
         if let Some(delayed) = &mut self.delays
             && delayed.index.has_buckets()
@@ -97,7 +101,7 @@ impl Subscription {
         }
     }
 
-    /// Drops the index, and looks for its entries in the log again.
+    /// Discards the index and rewinds the read position, so that the delayed entries are found in the log again.
     pub(crate) fn discard_delays(&mut self) {
         let Some(delayed) = &mut self.delays else { return };
         delayed.index.discard();
@@ -105,7 +109,7 @@ impl Subscription {
         (self.read_position, self.reading) = (Position::EARLIEST, None);
     }
 
-    /// Nothing waits where delays are switched off, or for a consumer that gets everything in order.
+    /// Discards the index if delayed delivery is disabled or the consumers are Exclusive or Failover.
     pub(crate) fn discard_unwanted_delays(&mut self) {
         let is_wanted = self.limits.delays.is_some() && (self.is_shared() || self.consumers.is_empty());
         if !is_wanted && self.delays.as_ref().is_some_and(|delayed| !delayed.index.is_empty()) {
@@ -117,7 +121,7 @@ impl Subscription {
         self.replay.len() == 0 || matches!(self.mode, Some(Mode::KeyShared(_))) && self.lacks_other_keys(out)
     }
 
-    /// Lets go a portion of what is due.
+    /// Moves a batch of due entries to the replay queue.
     pub(crate) fn release_due(&mut self, now_ms: u64, cursor: &impl Cursor, out: &mut Outboxes) {
         if !self.has_room_for_due(out) {
             return;
@@ -145,7 +149,8 @@ impl Subscription {
         }
     }
 
-    /// Notes when [`Self::release_due`] has something to do. Whatever makes room, or brings a segment, leads to a dispatch by itself.
+    /// Computes when [`Self::release_due`] next has work. Events that free capacity or load a segment trigger a
+    /// dispatch themselves.
     pub(crate) fn plan_release(&mut self, out: &mut Outboxes) {
         let has_room = self.has_room_for_due(out);
         let Some(delayed) = &mut self.delays else { return };
@@ -157,17 +162,18 @@ impl Subscription {
         });
     }
 
-    /// When it wants a dispatch, in Unix milliseconds.
+    /// When the subscription next needs a dispatch for delayed messages, in Unix milliseconds.
     pub(crate) fn delayed_due_ms(&self) -> Option<u64> {
         self.delays.as_ref()?.wake_ms
     }
 
-    /// True: that time has come.
+    /// Returns true, and clears the wake-up time, if [`Self::delayed_due_ms`] has been reached.
     pub(crate) fn wake_for_delayed(&mut self, now_ms: u64) -> bool {
         self.delays.as_mut().is_some_and(|delayed| delayed.wake_ms.take_if(|wake_ms| *wake_ms <= now_ms).is_some())
     }
 
-    /// Entries to be sent from `from` on, if they are better fetched side by side: what comes out of buckets lies all over the log.
+    /// Returns the positions to replay from `from` on if they are better read concurrently: entries released from
+    /// buckets are scattered over the log.
     pub(crate) fn scattered(&mut self, from: Position, out: &mut Outboxes) -> Option<Vec<Position>> {
         let delayed = self.delays.as_mut()?;
         if !delayed.index.has_buckets() || std::mem::take(&mut delayed.gathering_failed) {

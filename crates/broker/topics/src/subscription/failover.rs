@@ -1,4 +1,4 @@
-//! Who of a failover subscription gets the messages.
+//! Chooses the active consumer of a Failover subscription.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
@@ -8,24 +8,25 @@ use pulsar_proto::hash::murmur3;
 use super::{Consumer, Mode, Subscription};
 use crate::outbound::{Outboxes, Outgoing};
 
-/// How many points each consumer has on the ring, as in the original.
+/// The number of points per consumer on the hash ring, as in Pulsar.
 const POINTS: u32 = 100;
 
-/// Up to so many consumers all hear of each change, as in the original. Of more only those whom it concerns.
+/// With up to this many consumers, all are notified of each change, as in Pulsar. With more, only the affected
+/// consumers are.
 const ALL_TOLD: usize = 100;
 
-/// The order in which consumers stand: by priority, then by name (as Java compares strings).
+/// The order of Failover consumers: by priority, then by name as Java compares strings.
 pub(super) fn order((a_priority, a_name): (i32, &str), (b_priority, b_name): (i32, &str)) -> Ordering {
     a_priority.cmp(&b_priority).then_with(|| a_name.encode_utf16().cmp(b_name.encode_utf16()))
 }
 
-/// Of a consumer on a topic, by a ring of hashes; the least wins.
+/// A consumer's rank for a topic on the hash ring. The consumer with the smallest claim becomes active.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
     priority: i32,
-    /// From the hash of the topic's name to the next of the consumer's points.
+    /// The distance on the ring from the hash of the topic's name to the consumer's next point.
     distance: u32,
-    /// Who comes later in [`order`] takes a point from who was there.
+    /// If points collide, the consumer that comes later in [`order`] wins.
     name: Reverse<Vec<u16>>,
     key: Reverse<u64>,
 }
@@ -39,20 +40,23 @@ impl Claim {
     }
 }
 
-/// Invariant: while `due_ms` is set nothing is sent, and nobody but a consumer that joined was told anything.
+/// The state of a Failover subscription.
+///
+/// Invariant: while `due_ms` is set, nothing is dispatched, and only newly joined consumers are notified.
 #[derive(Debug, Default)]
 pub(super) struct Failover {
     /// Key of the active consumer.
     pub active: Option<u64>,
-    /// When the active consumer begins: whoever was active before has time to acknowledge what it has.
+    /// When dispatch to the active consumer begins. The delay gives the previous consumer time to acknowledge its
+    /// messages.
     pub due_ms: Option<u64>,
     claims: BTreeSet<Claim>,
-    /// Who may not know how it stands.
+    /// The consumers that need an active-consumer notification.
     concerned: BTreeSet<u64>,
 }
 
 impl Failover {
-    /// `topic`: its full name.
+    /// Adds a consumer. `topic` is the topic's full name.
     pub(super) fn add(&mut self, consumer: &Consumer, topic: &str) {
         self.claims.insert(Claim::new(consumer.key, consumer.priority, &consumer.name, topic));
     }
@@ -61,10 +65,10 @@ impl Failover {
         self.claims.remove(&Claim::new(consumer.key, consumer.priority, &consumer.name, topic));
     }
 
-    /// Who is to be active. `best`: those with the best priority, in [`order`].
+    /// Chooses the active consumer. `best` lists the consumers with the highest priority, in [`order`].
     ///
-    /// Partitions take turns, so that those of a topic are spread evenly. Without a `partition` it is the consumer whose point on a
-    /// ring of hashes follows that of the topic's name, so that topics are spread evenly.
+    /// Partitions are assigned round-robin, which spreads a topic's partitions evenly. Without a `partition`, the
+    /// consumer whose point follows the hash of the topic's name on the ring is chosen, which spreads topics evenly.
     fn choose(&self, best: &[u64], partition: Option<u32>) -> Option<u64> {
         match partition {
             Some(partition) => Some(best[(partition as usize).checked_rem(best.len())?]),
@@ -74,7 +78,7 @@ impl Failover {
 }
 
 impl Subscription {
-    /// When [`Self::time_came`] wants to be called, by the monotonic clock.
+    /// When [`Self::on_timer`] must be called, in monotonic milliseconds.
     pub(crate) fn due_ms(&self) -> Option<u64> {
         match &self.mode {
             Some(Mode::Failover(failover)) => failover.due_ms,
@@ -82,7 +86,8 @@ impl Subscription {
         }
     }
 
-    /// Does what was put off until now. True: there may be something to send.
+    /// Activates the chosen consumer if the failover delay has elapsed. Returns true if there may be something to
+    /// dispatch.
     pub(crate) fn time_came(&mut self, now_ms: u64, out: &mut Outboxes) -> bool {
         let due = self.due_ms().is_some_and(|due_ms| due_ms <= now_ms);
         if due {
@@ -91,7 +96,7 @@ impl Subscription {
         due
     }
 
-    /// Chooses anew who is active. True: somebody else than before.
+    /// Chooses the active consumer again. Returns true if it changed.
     pub(super) fn choose_active(&mut self, now_ms: u64, newcomer: Option<u64>, out: &mut Outboxes) -> bool {
         let Some(Mode::Failover(failover)) = &mut self.mode else { return false };
         let partition = u32::try_from(self.partition).ok().filter(|_| !self.limits.failover_by_hash);
@@ -101,7 +106,7 @@ impl Subscription {
             return false;
         }
         failover.concerned.extend([before, chosen, newcomer].into_iter().flatten());
-        // What a read brings that was begun for the one before is not for this one, who begins with what is before it.
+        // Discard the read in flight for the previous consumer: the new one starts at an earlier position.
         self.reading = None;
         match self.limits.failover_delay_ms {
             0 => self.activate(out),
@@ -111,14 +116,15 @@ impl Subscription {
         true
     }
 
-    /// A consumer that changed nothing learns how things stand; the others know.
+    /// Tells a new consumer that did not change the active consumer that it is inactive. The others need no
+    /// notification.
     pub(super) fn tell_newcomer(&self, key: u64, out: &mut Outboxes) {
         if let Some(Mode::Failover(failover)) = &self.mode {
             self.consumer(key).into_iter().for_each(|consumer| tell_active(consumer, failover.active, out));
         }
     }
 
-    /// The active consumer begins where everything before is acknowledged.
+    /// Starts dispatch to the active consumer at the first unacknowledged entry, and notifies the consumers.
     fn activate(&mut self, out: &mut Outboxes) {
         let Some(Mode::Failover(failover)) = &mut self.mode else { return };
         failover.due_ms = None;
@@ -176,7 +182,7 @@ mod tests {
         assert_eq!(order((0, "z"), (1, "a")), Ordering::Less);
         assert_eq!(order((1, "a"), (1, "b")), Ordering::Less);
         assert_eq!(order((1, "a"), (1, "a")), Ordering::Equal);
-        // By UTF-16 units: a surrogate pair stands before U+E000, which it follows by code point.
+        // In UTF-16 order a surrogate pair sorts before U+E000, although its code point is higher.
         assert_eq!(order((0, "\u{10000}"), (0, "\u{e000}")), Ordering::Less);
     }
 }

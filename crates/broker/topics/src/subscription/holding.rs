@@ -1,25 +1,26 @@
-//! Messages that a transaction has acknowledged: nobody's until it ends.
+//! Dispatch of messages that an open transaction has acknowledged. They are not delivered until the transaction ends.
 
 use managed_ledger::Position;
 
 use super::{Mode, ReadKind, Subscription};
 
 impl Subscription {
-    /// Only so many messages of the entry are neither acknowledged nor held. The others count against no limit, so that a transaction
-    /// may be larger than those; but the entry stays with its consumer, and so does its key. True: dispatch may be possible again.
+    /// Records that only `remaining` messages of the entry are neither acknowledged nor pending in a transaction. The
+    /// others stop counting against the unacknowledged-message limits, so a transaction may exceed those limits. The
+    /// entry and its key stay with the consumer. Returns true if dispatch may be possible again.
     pub(crate) fn held_but(&mut self, position: Position, remaining: u32) -> bool {
         let Some(done) = self.consumers.reduce(position, remaining) else { return false };
         self.count_acks(done.consumer, u64::from(done.messages));
         self.unblock(done.consumer)
     }
 
-    /// All that is left of the entry is held: reading goes on behind it.
+    /// Skips an entry whose unacknowledged messages are all pending in transactions.
     pub(crate) fn withhold(&mut self, kind: ReadKind, position: Position, key_hash: u32) {
         self.skip(kind, position);
         self.withheld.insert(position, key_hash);
     }
 
-    /// A transaction that held something of the entry is aborted.
+    /// Queues an entry for redelivery after a transaction that acknowledged part of it was aborted.
     pub(crate) fn send_again(&mut self, position: Position) {
         let withheld = self.withheld.remove(&position);
         if let Some(pending) = self.consumers.take(position) {
@@ -31,16 +32,16 @@ impl Subscription {
         let slot = match (&self.mode, withheld) {
             (Some(Mode::KeyShared(keyed)), Some(key_hash)) => Some(keyed.selector.slot(key_hash)),
             (Some(Mode::Shared), Some(_)) => None,
-            // No rewind: what the consumer has got since would come twice.
+            // Do not rewind: the entries that the consumer has received since would be delivered twice.
             (Some(Mode::Exclusive(_) | Mode::Failover(_)), _) if position < self.read_position => None,
-            // It waits for its turn anyway.
+            // The entry will be dispatched in the normal order anyway.
             _ => return,
         };
         self.replay.insert(position, slot);
         self.offer(slot);
     }
 
-    /// Nothing of the entry is left to be sent.
+    /// Forgets a withheld entry that is now fully acknowledged.
     pub(crate) fn forget_withheld(&mut self, position: Position) {
         self.withheld.remove(&position);
     }

@@ -1,4 +1,4 @@
-//! What keeps the order of keys on a key_shared subscription.
+//! The state that preserves per-key order on a Key_Shared subscription.
 
 use std::collections::BTreeMap;
 
@@ -8,33 +8,33 @@ use super::selector::{Owned, Selector, Slot, ranges_of};
 use crate::consuming::KeySharedPolicy;
 use crate::stats::DrainingHash;
 
-/// Who has unacknowledged entries of which slots.
+/// Tracks which consumer has unacknowledged entries in which slots.
 ///
-/// Invariant: one consumer at most holds entries of a slot, unless order does not matter (then nothing is kept here). When a
-/// slot is given to another consumer, its entries wait until the holder has acknowledged or lost all it has: the slot
-/// drains. (PIP-379 of the original.)
+/// Invariant: at most one consumer holds entries of a slot, unless out-of-order delivery is allowed, in which case
+/// nothing is tracked. When a slot moves to another consumer, it *drains*: its entries wait until the holder has
+/// acknowledged or given up all that it holds. This follows Pulsar's PIP-379.
 pub(super) struct Keyed {
     pub policy: KeySharedPolicy,
     pub selector: Selector,
     holders: FxHashMap<Slot, Holder>,
-    /// By consumer: slots that have drained.
+    /// For each consumer, the number of its slots that have finished draining.
     drained: FxHashMap<u64, u64>,
 }
 
 struct Holder {
     consumer: u64,
     entries: u32,
-    /// How often an entry could not be sent to another consumer because of this one.
+    /// How often an entry could not be sent to the slot's new consumer because of this holder.
     turned_away: u32,
 }
 
-/// Who may be sent entries of a slot.
+/// The consumer that may be sent a slot's entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receiver {
     Consumer(u64),
-    /// Its last consumer still has entries of it.
+    /// The slot's previous consumer still holds entries of it.
     Draining,
-    /// No consumer has asked for it.
+    /// No consumer owns the slot.
     Nobody,
 }
 
@@ -65,7 +65,7 @@ impl Keyed {
         }
     }
 
-    /// The consumer was sent an entry; it is the slot's [`Self::receiver`].
+    /// Records that an entry was sent to `consumer`, which must be the slot's [`Self::receiver`].
     pub(super) fn hold(&mut self, slot: Slot, consumer: u64) {
         if self.policy.allow_out_of_order_delivery {
             return;
@@ -74,14 +74,14 @@ impl Keyed {
         holder.entries += 1;
     }
 
-    /// An entry of the slot could not be sent because it drains.
+    /// Counts an entry that could not be sent because its slot is draining.
     pub(super) fn turn_away(&mut self, slot: Slot) {
         if let Some(holder) = self.holders.get_mut(&slot) {
             holder.turned_away = holder.turned_away.saturating_add(1);
         }
     }
 
-    /// The consumer has acknowledged or lost one of its entries. True: it holds none of the slot any more.
+    /// Records that the consumer acknowledged or gave up one entry. Returns true if it now holds no entry of the slot.
     pub(super) fn release(&mut self, slot: Slot, consumer: u64) -> bool {
         let Some(holder) = self.holders.get_mut(&slot).filter(|holder| holder.consumer == consumer) else {
             return false;
@@ -97,13 +97,13 @@ impl Keyed {
         true
     }
 
-    /// A consumer has gone, after all its entries were released.
+    /// Removes a consumer whose entries have all been released.
     pub(super) fn remove(&mut self, consumer: u64) {
         self.selector.remove(consumer);
         self.drained.remove(&consumer);
     }
 
-    /// Nothing is held by anybody.
+    /// Forgets the holders of all slots.
     pub(super) fn forget_all(&mut self) {
         self.holders.clear();
     }
@@ -117,7 +117,7 @@ impl Keyed {
         owned.into_iter().map(|(consumer, owned)| (consumer, ranges_of(&owned, consumer))).collect()
     }
 
-    /// By consumer: slots that it holds, and that now belong to another.
+    /// For each consumer, the slots in which it holds entries but which now belong to another consumer.
     pub(super) fn draining(&self) -> BTreeMap<u64, Vec<DrainingHash>> {
         let mut draining: BTreeMap<u64, Vec<DrainingHash>> = BTreeMap::new();
         let moved = self.holders.iter().filter(|(slot, holder)| self.selector.select(**slot) != Some(holder.consumer));

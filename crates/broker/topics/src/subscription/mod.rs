@@ -1,7 +1,8 @@
-//! A subscription: who consumes, what goes to whom, what has to be sent again.
+//! A subscription: tracks its consumers, assigns entries to them, and remembers what must be redelivered.
 //!
-//! A plain core. The topic reads entries from the managed ledger as [`Subscription::wish`] asks, hands them to
-//! [`Subscription::deliver`], and keeps the cursor; what is acknowledged is told here so that it is not sent again.
+//! This is a state machine without I/O. The topic reads the entries that [`Subscription::next_read`] asks for, passes
+//! them to [`Subscription::deliver`], and maintains the cursor. It also reports acknowledgements here, so that those
+//! entries are not redelivered.
 
 mod by_key;
 mod chunks;
@@ -51,41 +52,42 @@ pub(crate) use self::delayed::Delayed;
 /// Settings of a dispatcher; policies may change them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DispatchLimits {
-    /// Entries of one read.
+    /// Maximum entries per read.
     pub read_entries: usize,
-    /// Entries one consumer gets in its turn.
+    /// Maximum consecutive entries for one consumer in round-robin dispatch.
     pub round_robin_entries: usize,
     pub unacked_per_consumer: u64,
     pub unacked_per_subscription: u64,
     pub max_consumers: usize,
-    /// How long a failover subscription waits for the acknowledgements of who was active before.
+    /// How long a Failover subscription waits for acknowledgements from the previously active consumer.
     pub failover_delay_ms: u64,
-    /// Failover subscriptions of partitions choose by hash, too.
+    /// Use consistent hashing to choose the active Failover consumer on partitions too.
     pub failover_by_hash: bool,
-    /// Points of a consumer on the ring of a key_shared subscription; `None`: ranges are halved instead.
+    /// Points per consumer on the consistent hash ring of a Key_Shared subscription; `None` splits hash ranges in half
+    /// instead.
     pub ring_points: Option<u32>,
-    /// How many entries of a key_shared subscription may be passed over because their consumer cannot take them: for each
-    /// consumer, and together.
+    /// How many entries a Key_Shared subscription may set aside because their consumer cannot take them: per consumer,
+    /// and (next field) in total.
     pub look_ahead_per_consumer: usize,
     pub look_ahead_per_subscription: usize,
-    /// `None`: every message is sent as soon as it can be.
+    /// `None` disables delayed delivery.
     pub delays: Option<DelayLimits>,
 }
 
-/// What a consumer that joins asks for.
+/// The parameters of a consumer that joins.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Join<'a> {
     pub sub_type: SubscriptionType,
     pub key_shared: &'a KeySharedPolicy,
     /// The topic's full name.
     pub topic: &'a str,
-    /// Monotonic.
+    /// Monotonic time.
     pub now_ms: u64,
 }
 
-/// The type of a subscription, with what only this type needs.
+/// The type of a subscription, with the state specific to that type.
 enum Mode {
-    /// With the ranges of keys that its consumer wants, if it does not want all.
+    /// Holds the consumer's key hash ranges if it does not want all keys.
     Exclusive(Option<Box<Sticky>>),
     Shared,
     Failover(Box<Failover>),
@@ -103,7 +105,7 @@ impl Mode {
     }
 }
 
-/// Reads of one kind that failed since one succeeded.
+/// The retry state of one kind of read since its last success.
 #[derive(Clone, Copy, Debug, Default)]
 struct FailedRead {
     waits: bool,
@@ -116,18 +118,18 @@ pub(crate) struct Deliverable {
     pub position: Position,
     /// Without broker entry metadata.
     pub payload: Bytes,
-    /// Messages not acknowledged; at least 1.
+    /// The number of unacknowledged messages; at least 1.
     pub messages: u32,
-    /// The messages of a batch not acknowledged, unless all are.
+    /// The unacknowledged messages of a batch; `None` if all are unacknowledged.
     pub ack_set: Option<Box<[i64]>>,
-    /// Murmur3 of the key, where [`Subscription::needs_keys`] or the entry has a time.
+    /// The Murmur3 hash of the key. Set only if [`Subscription::needs_keys`] or if the entry has a delivery time.
     pub key_hash: u32,
     pub chunk: Option<Chunk>,
-    /// Not before that time, in Unix milliseconds.
+    /// The earliest delivery time, in Unix milliseconds.
     pub deliver_at_ms: Option<u64>,
 }
 
-/// What the subscription could send if it had it.
+/// The entries that the subscription wants read next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Wish {
     pub kind: ReadKind,
@@ -137,74 +139,79 @@ pub(crate) struct Wish {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadKind {
-    /// What follows the read position.
+    /// New entries from the read position.
     Next,
-    /// What was sent before and has to be sent again.
+    /// Entries from the replay queue.
     Replay,
 }
 
-/// Invariants: a position is held by one consumer, in `replay` or in `delays`, but never in two of them. Consumers are in
-/// the order of their priority. Exclusive: at most one consumer; exclusive and failover: nothing is held, and in `replay` only
-/// what an aborted transaction held.
+/// The dispatch state of one subscription.
+///
+/// Invariants: a position is in at most one of these places: unacknowledged at one consumer, in `replay`, or in
+/// `delays`. Consumers are ordered by priority. An Exclusive subscription has at most one consumer. Exclusive and
+/// Failover subscriptions do not track unacknowledged entries, and their `replay` contains only entries released by an
+/// aborted transaction.
 pub(crate) struct Subscription {
     pub name: Arc<str>,
     pub cursor: CursorId,
     pub durable: bool,
     limits: DispatchLimits,
-    /// `None`: everything is sent as soon as somebody takes it.
+    /// `None` if no dispatch rate limit applies.
     pub throttle: Option<Box<Throttle>>,
     pub counters: Counters,
     /// Messages out, bytes out, messages redelivered, messages acknowledged, messages expired.
     pub rates: Rates<5>,
-    /// Messages of a non-persistent topic that nobody could take when they came.
+    /// Messages of a non-persistent topic that no consumer could take when they arrived.
     pub dropped: DropRate,
-    /// By which the managed ledger knows us.
+    /// The subscription's reader id in the managed ledger.
     pub reader: u64,
-    /// The read under way: where it begins, and what for. One at a time; answers to others are stale.
+    /// The start and kind of the read in flight. There is at most one; results of other reads are stale.
     pub reading: Option<(Position, ReadKind)>,
-    /// Reads that failed, by what they were for.
+    /// The retry state of each kind of read.
     failed_next: FailedRead,
     failed_replay: FailedRead,
-    /// Delivery stops before a message of a transaction that may not be seen yet.
+    /// Dispatch is paused at an entry that an unresolved transaction makes undeliverable for now.
     held: bool,
-    /// `None`: it has taken part in no transaction.
+    /// `None` if the subscription has not taken part in a transaction.
     pub holds: Option<Box<Holds>>,
-    /// Entries that were passed over because transactions hold them, with the hashes of their keys.
+    /// Entries skipped because open transactions have acknowledged them, with their key hashes.
     withheld: BTreeMap<Position, u32>,
-    /// An entry that is lost, before which delivery stops.
+    /// A lost entry at which dispatch has stopped.
     pub unreadable: Option<Position>,
-    /// Its cursor is being deleted: nobody may join.
+    /// The cursor is being deleted, so no consumer may join.
     pub deleting: bool,
-    /// Its cursor is being moved, and that is not durable yet: nobody else may move it.
+    /// A cursor reset is not durable yet, so no other reset may start.
     pub resetting: bool,
-    /// Somebody joins as soon as the cursor has been moved: even if it is not durable, it stays without consumers.
+    /// The number of consumers that will join once the cursor has been moved. They keep even a non-durable subscription
+    /// alive.
     pub expected: usize,
     /// Messages are being expired.
     pub expiring: bool,
-    /// Since when a non-durable one waits for the return of the reader that moved it (monotonic milliseconds).
+    /// Since when a non-durable subscription has been waiting for its reader to reconnect after a seek, in monotonic
+    /// milliseconds.
     pub abandoned_ms: Option<u64>,
     pub in_use: Use,
     pub properties: BTreeMap<String, String>,
-    /// Its consumers want only the newest message of each key.
+    /// Set if the consumers read the compacted topic.
     pub compacted: Option<Box<ReadsCompacted>>,
-    /// Where it was moved last. Of what is trimmed the cursor knows nothing.
+    /// The target of the last seek. It is kept here because the cursor cannot represent trimmed positions.
     pub sought: Option<Position>,
-    /// What consumers are told instead of the positions of entries that nobody keeps.
+    /// On a non-persistent topic, the message id that consumers see instead of the entry's position.
     pub shown_as: Option<Position>,
     topic: u64,
     partition: i32,
-    /// Of the consumers that are there, or were there last.
+    /// The type of the current consumers, or of the last ones.
     mode: Option<Mode>,
     consumers: OnDemand<Consumers>,
     read_position: Position,
     replay: OnDemand<Replay>,
-    /// `None`: it knows of no delayed message.
+    /// `None` if the subscription knows of no delayed message.
     pub delays: Option<Box<Delayed>>,
-    /// Shared only.
+    /// Used only by Shared subscriptions.
     chunks: Chunks,
     redeliveries: FxHashMap<Position, u32>,
     blocked: bool,
-    /// Weight of the message that no consumer could take, if that is what delivery waits for.
+    /// The weight of the message that no consumer could take, if dispatch is waiting for that; otherwise 0.
     refused: usize,
 }
 
@@ -224,7 +231,7 @@ pub(crate) struct Counters {
 }
 
 impl Subscription {
-    /// A window of rates has ended.
+    /// Updates the rates at the end of a statistics window.
     pub(crate) fn measure_rates(&mut self, elapsed_ms: u64) {
         let Counters { messages_out, bytes_out, redelivered, acked, expired, .. } = self.counters;
         self.rates.roll([messages_out, bytes_out, redelivered, acked, expired], elapsed_ms);
@@ -236,7 +243,7 @@ impl Subscription {
         }
     }
 
-    /// Where nobody holds what was sent: this many acknowledgements came in.
+    /// Counts `acks` acknowledgements for the subscription and for the consumer.
     pub(crate) fn count_acks(&mut self, key: u64, acks: u64) {
         self.counters.acked += acks;
         self.consumers.change(key, |consumer| consumer.counters.acked += acks);
@@ -301,7 +308,8 @@ impl Subscription {
         })
     }
 
-    /// Each of its messages goes to one consumer, which acknowledges it one by one.
+    /// Whether this is a Shared or Key_Shared subscription, where each message goes to one of several consumers and is
+    /// acknowledged individually.
     pub(crate) fn is_shared(&self) -> bool {
         match self.mode {
             Some(Mode::Shared | Mode::KeyShared(_)) => true,
@@ -309,7 +317,7 @@ impl Subscription {
         }
     }
 
-    /// Who gets everything, if one does.
+    /// The consumer that receives all messages of an Exclusive or Failover subscription.
     pub(crate) fn active_consumer(&self) -> Option<&Consumer> {
         self.consumers.get(self.active_key()?)
     }
@@ -322,7 +330,7 @@ impl Subscription {
         }
     }
 
-    /// Whether the consumer may ask for messages again, or delete the subscription.
+    /// Whether the consumer may request redelivery or unsubscribe.
     pub(crate) fn is_in_charge(&self, key: u64) -> bool {
         self.active_consumer().is_none_or(|active| active.key == key)
     }
@@ -376,7 +384,7 @@ impl Subscription {
         }
     }
 
-    /// Adds a consumer for which [`Self::check_join`] said yes.
+    /// Adds a consumer that has passed [`Self::check_join`].
     pub(crate) fn join(&mut self, join: Join<'_>, consumer: Consumer, out: &mut Outboxes) {
         if self.consumers.is_empty() {
             self.mode = Some(Mode::new(join, &self.limits));
@@ -408,15 +416,16 @@ impl Subscription {
         }
     }
 
-    /// Removes a consumer, and answers with its connection. What it had not acknowledged is sent again, to others. `now_ms`: monotonic.
+    /// Removes a consumer and returns its outbox slot. Its unacknowledged messages are redelivered to other consumers.
+    /// `now_ms` is monotonic time.
     pub(crate) fn leave(&mut self, key: u64, topic: &str, now_ms: u64, out: &mut Outboxes) -> Option<OutSlot> {
         let slot = self.consumers.get(key)?.slot;
         if self.consumers.len() == 1 {
             self.leave_all();
             return Some(slot);
         }
-        // Not counted: that a consumer goes (a restart, a rebalance) says nothing about its messages, and clients send away
-        // to a dead letter topic what was counted too often.
+        // The redelivery count is not incremented: a consumer leaving (a restart, a rebalance) says nothing about its
+        // messages, and clients move messages with too high a count to a dead letter topic.
         for (position, pending) in self.consumers.take_from(key, None) {
             self.give_back(position, pending);
         }
@@ -434,7 +443,7 @@ impl Subscription {
         Some(slot)
     }
 
-    /// Removes all consumers. Whoever comes next begins at the mark-delete position.
+    /// Removes all consumers. The next consumer starts at the mark-delete position.
     pub(crate) fn leave_all(&mut self) {
         self.consumers.clear();
         self.chunks = Chunks::default();
@@ -448,7 +457,7 @@ impl Subscription {
         self.rewind();
     }
 
-    /// Tells each consumer once that the topic has ended and that it has everything.
+    /// Notifies each consumer once that it has reached the end of the terminated topic.
     pub(crate) fn tell_end(&mut self, out: &mut Outboxes) {
         if self.consumers.is_empty() {
             return;
@@ -458,7 +467,7 @@ impl Subscription {
         }
     }
 
-    /// True: dispatch may be possible again.
+    /// Applies new limits. Returns true if dispatch may be possible again.
     pub(crate) fn set_limits(&mut self, limits: DispatchLimits) -> bool {
         self.limits = limits;
         let mut freed = self.delays.is_some();
@@ -468,7 +477,7 @@ impl Subscription {
         freed
     }
 
-    /// Begins again at the first entry that is not acknowledged. Nothing may be pending.
+    /// Restarts dispatch at the first unacknowledged entry. No entry may be pending at a consumer.
     pub(crate) fn rewind(&mut self) {
         // The managed ledger skips what is acknowledged.
         self.read_position = Position::EARLIEST;
@@ -485,25 +494,26 @@ impl Subscription {
         self.read_anew();
     }
 
-    /// A read brought what it was for.
+    /// Resets the backoff for this kind of read.
     pub(crate) fn read_succeeded(&mut self, kind: ReadKind) {
         *self.failed_read(kind) = FailedRead::default();
     }
 
-    /// A read failed: the like of it is not tried again before [`Self::retry_reads`] says so.
+    /// Suspends this kind of read until [`Self::retry_reads`] finds that its backoff has elapsed.
     pub(crate) fn read_failed(&mut self, kind: ReadKind, now_ms: u64) {
         let failed = self.failed_read(kind);
         failed.waits = true;
         failed.backoff.failed(now_ms);
     }
 
-    /// What was read must not be sent yet. To be sure it is looked at again now and then, as after a failure.
+    /// Pauses dispatch because a transaction keeps an entry from being sent yet. As a safeguard, the read is retried
+    /// with backoff, as after a failure.
     pub(crate) fn hold(&mut self, kind: ReadKind, now_ms: u64) {
         self.held = true;
         self.read_failed(kind, now_ms);
     }
 
-    /// What held delivery up may be over. True: somebody was held up.
+    /// Undoes [`Self::pause_for_transaction`]. Returns true if dispatch was paused.
     pub(crate) fn let_go_on(&mut self) -> bool {
         let was_held = std::mem::take(&mut self.held);
         if was_held {
@@ -512,7 +522,7 @@ impl Subscription {
         was_held
     }
 
-    /// What could not be read is not wanted any more, or may be readable now.
+    /// Clears the backoff of failed reads, because the entries are no longer needed or may be readable now.
     pub(crate) fn read_anew(&mut self) {
         self.failed_next = FailedRead::default();
         self.failed_replay = FailedRead::default();
@@ -537,14 +547,15 @@ impl Subscription {
         }
     }
 
-    /// The entries read until now are gone: nothing of them is waited for or sent again. `dropped`: messages that nobody got.
+    /// Forgets all entries read so far, so that none is awaited or redelivered. `dropped` is the number of messages
+    /// that no consumer received.
     pub(crate) fn let_go(&mut self, dropped: u64) {
         self.dropped.total += dropped;
         self.forget_through(Position::LATEST);
         self.refused = 0;
     }
 
-    /// Adds permits. False for an unknown consumer.
+    /// Adds permits to a consumer. Returns false if the consumer is unknown.
     pub(crate) fn flow(&mut self, key: u64, permits: u32, now_ms: u64) -> bool {
         self.counters.last_flow_ms = now_ms;
         let known = self.consumers.change(key, |consumer| {

@@ -1,4 +1,4 @@
-//! Entries that have to be sent again, or for the first time after they were passed over.
+//! The replay queue: entries to redeliver, and entries that were set aside before their first delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -10,11 +10,12 @@ use small_collections::Unused;
 use super::keyed::Receiver;
 use super::selector::{Owned, Slot};
 
-/// In the order of positions. Where keys matter, entries of a slot stand in a queue of their own, which is offered to the
-/// consumer that may have its first entry; so nobody looks through entries that have to wait.
+/// The entries to replay, ordered by position. On Key_Shared subscriptions each slot also has its own queue, which is
+/// *offered* to the consumer that may receive its first entry. Dispatch therefore never scans entries that have to
+/// wait.
 ///
-/// Invariants: every position with a slot is in that slot's queue; no queue is empty; the first position of a queue that is
-/// offered is in `offers` of its consumer, and nothing else is there; `unclaimed` counts the positions of slots that nobody wants.
+/// Invariants: every position with a slot is in that slot's queue. No queue is empty. A consumer's `offers` are exactly
+/// the first positions of the queues offered to it. `unclaimed` counts the positions in slots that no consumer owns.
 #[derive(Default)]
 pub(super) struct Replay {
     positions: BTreeMap<Position, Option<Slot>>,
@@ -26,7 +27,7 @@ pub(super) struct Replay {
 #[derive(Default)]
 struct Offers {
     by_consumer: FxHashMap<u64, BTreeSet<Position>>,
-    /// The first of each consumer, unless that was found unwilling and has not been woken since.
+    /// Each consumer's first offered position, unless the consumer was found not ready and has not been woken since.
     awake: BTreeMap<Position, u64>,
 }
 
@@ -39,7 +40,7 @@ impl Unused for Replay {
 
 struct Queue {
     positions: BTreeSet<Position>,
-    /// Who may have the first one.
+    /// The consumer that may receive the first entry.
     receiver: Receiver,
 }
 
@@ -54,7 +55,7 @@ impl Replay {
         self.positions.len()
     }
 
-    /// Of those, how many wait until a consumer comes that wants their keys.
+    /// The number of entries that wait for a consumer to declare their hash range.
     pub(super) fn unclaimed(&self) -> usize {
         self.unclaimed
     }
@@ -67,23 +68,23 @@ impl Replay {
         self.positions.contains_key(&position)
     }
 
-    /// All from `position` on, with their slots.
+    /// Iterates over the entries from `position` on, with their slots.
     pub(super) fn from(&self, position: Position) -> impl Iterator<Item = (Position, Option<Slot>)> + '_ {
         self.positions.range(position..).map(|(position, slot)| (*position, *slot))
     }
 
-    /// Whether entries of the slot wait.
+    /// Whether the slot has waiting entries.
     pub(super) fn holds(&self, slot: Slot) -> bool {
         self.queues.contains_key(&slot)
     }
 
-    /// Those of which entries wait.
+    /// The slots in the range that have waiting entries.
     pub(super) fn slots_in(&self, owned: Owned) -> impl Iterator<Item = Slot> {
         let first = Slot::at_least_one(u16::try_from(owned.first).unwrap_or(u16::MAX));
         self.queues.range(first..).map(|(slot, _)| *slot).take_while(move |slot| u32::from(slot.number()) <= owned.last)
     }
 
-    /// Whether nothing of its slot has to be sent before it.
+    /// Whether `position` is the first waiting entry of its slot.
     pub(super) fn is_first_of(&self, slot: Slot, position: Position) -> bool {
         self.queues.get(&slot).is_some_and(|queue| queue.positions.first() == Some(&position))
     }
@@ -92,17 +93,17 @@ impl Replay {
         self.queues.get(&slot).and_then(|queue| queue.receiver.consumer())
     }
 
-    /// The first that the consumer may have.
+    /// The first position offered to the consumer.
     fn first_for(&self, consumer: u64) -> Option<Position> {
         self.offers.by_consumer.get(&consumer).and_then(|offers| offers.first().copied())
     }
 
-    /// The next position from there on that is the first for a consumer who is awake, and that consumer.
+    /// Returns the next position from `from` on that is the first offer of an awake consumer, and that consumer.
     pub(super) fn next_awake(&self, from: Position) -> Option<(Position, u64)> {
         self.offers.awake.range(from..).next().map(|(position, consumer)| (*position, *consumer))
     }
 
-    /// The consumer whose first this is need not be looked at before [`Self::wake`].
+    /// Skips the consumer whose first offer is `first` until [`Self::wake`] is called for it.
     pub(super) fn let_sleep(&mut self, first: Position) {
         self.offers.awake.remove(&first);
     }
@@ -126,7 +127,7 @@ impl Replay {
         }
     }
 
-    /// False: it was not there.
+    /// Removes an entry. Returns false if it was not in the queue.
     pub(super) fn remove(&mut self, position: Position) -> bool {
         let Some(slot) = self.positions.remove(&position) else { return false };
         if let Some(slot) = slot
@@ -146,7 +147,7 @@ impl Replay {
         true
     }
 
-    /// From now on this consumer may have what waits of the slot, and nobody else.
+    /// Offers the slot's waiting entries to `to`, and to no other consumer.
     pub(super) fn offer(&mut self, slot: Slot, to: Receiver) {
         let Some(queue) = self.queues.get_mut(&slot).filter(|queue| queue.receiver != to) else { return };
         let first = queue.positions.first().copied();
@@ -202,12 +203,12 @@ mod tests {
     }
 
     proptest! {
-        /// Beside a model without any index. The slot of an entry is its number modulo 4, plus 1.
+        /// Compares against a model without indexes. The slot of an entry is its number modulo 4, plus 1.
         #[test]
         fn offers_are_the_first_entries_of_slots(steps in prop::collection::vec(step(), 0..200)) {
             let mut replay = Replay::default();
             let mut entries: BTreeSet<i64> = BTreeSet::new();
-            // Lasts only while something of the slot waits.
+            // An offer lasts only while the slot has waiting entries.
             let mut offered: BTreeMap<i64, Receiver> = BTreeMap::new();
             for step in steps {
                 match step {

@@ -11,8 +11,10 @@ use super::selector::{Owned, Slot};
 /// Points lie on the slots 1 to 65535.
 const SLOTS: u32 = 65_535;
 
-/// Invariants: no point without a consumer; every consumer has `points_per_consumer` points, some of them on one slot with
-/// points of others, where the one that was there first counts.
+/// The consistent hash ring of a Key_Shared subscription.
+///
+/// Invariants: every point has a consumer, and every consumer has `points_per_consumer` points. Where points of several
+/// consumers share a slot, the one added first wins.
 pub(super) struct Ring {
     points_per_consumer: u32,
     points: BTreeMap<u16, Vec<u64>>,
@@ -20,7 +22,7 @@ pub(super) struct Ring {
     numbers: BTreeMap<Arc<str>, Numbers>,
 }
 
-/// Of the consumers of one name: all below `end` are taken, but for those that are `free`.
+/// The numbers in use by consumers with the same name: all below `end`, except those in `free`.
 #[derive(Default)]
 struct Numbers {
     end: u32,
@@ -29,7 +31,7 @@ struct Numbers {
 
 struct Member {
     name: Arc<str>,
-    /// Tells consumers of one name from each other: the lowest number that is free when it comes.
+    /// Distinguishes consumers with the same name. It is the lowest free number at the time of joining.
     number: u32,
 }
 
@@ -88,7 +90,7 @@ impl Ring {
         points.map(up_to).chain([rest]).filter(is_own).collect()
     }
 
-    /// Which slots belong to whom, in order.
+    /// The slot ranges of all consumers, in ascending order.
     pub(super) fn owned(&self) -> Vec<Owned> {
         let mut first = 1;
         let mut owned = Vec::new();
@@ -96,7 +98,7 @@ impl Ring {
             owned.extend(here.first().map(|consumer| Owned { first, last: u32::from(*point), consumer: *consumer }));
             first = u32::from(*point) + 1;
         }
-        // Behind the last point the ring begins anew.
+        // The ring wraps around after the last point.
         if let Some(here) = self.points.first_key_value().map(|(_, here)| here)
             && first <= SLOTS
         {
@@ -127,7 +129,8 @@ mod tests {
         }
     }
 
-    /// With three points for each consumer, of `ConsistentHashingStickyKeyConsumerSelector` of Pulsar 4.0.1.
+    /// Expected values are from `ConsistentHashingStickyKeyConsumerSelector` of Pulsar 4.0.1, with three points per
+    /// consumer.
     #[test]
     fn the_ring_is_that_of_the_original() {
         let mut ring = Ring::new(3);
@@ -139,7 +142,7 @@ mod tests {
             &ring,
             &[(1, &[(1, 4372), (29_846, 34_139), (53_483, 65_535)]), (2, &[(4373, 29_845), (34_140, 53_482)])],
         );
-        // Another one of the same name.
+        // A second consumer with the same name.
         ring.add(3, &b);
         check(
             &ring,
@@ -149,7 +152,8 @@ mod tests {
         let with_all: [(u64, &[(u32, u32)]); 2] =
             [(3, &[(4373, 16_520), (22_979, 27_894), (49_371, 51_925)]), (4, &[(16_521, 22_978), (38_315, 49_370)])];
         check(&ring, &with_all);
-        // The second of that name keeps its number when the first one goes, and the next takes what is free.
+        // The second consumer of that name keeps its number when the first leaves, and the next one takes the free
+        // number.
         ring.remove(2);
         check(
             &ring,
@@ -179,7 +183,7 @@ mod tests {
         }
     }
 
-    /// A hundred of two hundred consumers have gone: many points had met on one slot. The digest is that of 4.0.1.
+    /// Removes 100 of 200 consumers, many of whose points collided. The expected digest is from Pulsar 4.0.1.
     #[test]
     fn points_that_meet_are_resolved_as_in_the_original() {
         let mut ring = Ring::new(100);

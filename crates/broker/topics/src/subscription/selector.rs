@@ -1,4 +1,4 @@
-//! Which consumer of a key_shared subscription gets which keys.
+//! Assigns the keys of a Key_Shared subscription to consumers.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use super::splits::{Exhausted, Splits};
 use super::sticky::{Refusal, Sticky};
 use crate::consuming::{HashRange, KeySharedMode};
 
-/// A part of all keys, by their hash: 1 to 65535. Keys of one slot always have the same consumer.
+/// A bucket of key hashes, numbered 1 to 65535. Keys in the same slot always have the same consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Slot(NonZero<u16>);
 
@@ -22,10 +22,10 @@ impl Slot {
     }
 }
 
-/// Behind the last slot of ranges.
+/// One past the last slot of the range-based selectors.
 const RANGE_END: u32 = 65_536;
 
-/// The slot of a key with this hash, where consumers have ranges. (0 is none.)
+/// The slot of a key hash for the range-based selectors. Slot 0 does not exist and is mapped to 1.
 pub(super) fn range_slot(hash: u32) -> Slot {
     Slot::at_least_one((hash % RANGE_END) as u16)
 }
@@ -38,7 +38,7 @@ pub(super) struct Owned {
     pub consumer: u64,
 }
 
-/// What one of them has of these, which are in order: neighbours are joined.
+/// Returns the consumer's ranges from the sorted list `owned`, with adjacent ranges merged.
 pub(super) fn ranges_of(owned: &[Owned], consumer: u64) -> Vec<(u32, u32)> {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for one in owned.iter().filter(|one| one.consumer == consumer) {
@@ -50,7 +50,7 @@ pub(super) fn ranges_of(owned: &[Owned], consumer: u64) -> Vec<(u32, u32)> {
     ranges
 }
 
-/// Consumers are named by their key in the shard.
+/// The strategy that maps slots to consumers. Consumers are identified by their key in the shard.
 pub(super) enum Selector {
     Ring(Ring),
     Splits(Splits),
@@ -65,7 +65,7 @@ pub(super) enum AssignError {
 }
 
 impl Selector {
-    /// `ring_points`: of each consumer; `None`: ranges are halved instead.
+    /// `ring_points` is the number of ring points per consumer; `None` splits ranges in half instead.
     pub(super) fn new(mode: KeySharedMode, ring_points: Option<u32>) -> Self {
         match (mode, ring_points) {
             (KeySharedMode::AutoSplit, Some(points)) => Selector::Ring(Ring::new(points)),
@@ -114,7 +114,7 @@ impl Selector {
         }
     }
 
-    /// The slots of one consumer, in no order.
+    /// The slot ranges of one consumer, in arbitrary order.
     pub(super) fn owned_by(&self, consumer: u64) -> Vec<Owned> {
         match self {
             Selector::Ring(ring) => ring.owned_by(consumer),
@@ -123,7 +123,7 @@ impl Selector {
         }
     }
 
-    /// Which slots belong to whom, in order.
+    /// The slot ranges of all consumers, in ascending order.
     pub(super) fn owned(&self) -> Vec<Owned> {
         match self {
             Selector::Ring(ring) => ring.owned(),
@@ -161,7 +161,7 @@ mod tests {
         }
     }
 
-    /// Of Pulsar 4.0.1, for ranges; those of the ring are beside it.
+    /// Expected slots for the range-based selectors are from Pulsar 4.0.1. Those for the ring are tested in `ring.rs`.
     #[test]
     fn keys_have_the_slots_of_the_original() {
         for (key, slot) in [("", 1), ("a", 27_058), ("key", 27_204), ("NONE_KEY", 48_803), ("äö", 328), ("p-0", 38_793)]

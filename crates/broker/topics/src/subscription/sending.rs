@@ -1,4 +1,4 @@
-//! What is read next, and who gets it.
+//! Chooses the entries to read next and the consumer that receives each of them.
 
 use managed_ledger::Position;
 
@@ -9,7 +9,7 @@ use super::{Chunk, Consumer, Deliverable, Mode, ReadKind, Subscription, Wish};
 use crate::outbound::{Outboxes, Outgoing, OutgoingMessage};
 
 impl Subscription {
-    /// What to read next; nothing while a read is under way, nobody has permits, or nobody can take more.
+    /// Returns the next read, or `None` while a read is in flight or no consumer can take a message.
     pub(crate) fn wish(&mut self, out: &mut Outboxes) -> Option<Wish> {
         if self.reading.is_some() || self.blocked || self.due_ms().is_some() {
             return None;
@@ -19,7 +19,7 @@ impl Subscription {
         }
         let (topic, weight) = (self.topic, self.refused);
         let most = self.limits.read_entries;
-        // Without a look at the connections it would be read again and again for nobody.
+        // Check the connections too; otherwise entries would be read repeatedly without being sent.
         let entries = match self.active_consumer() {
             Some(active) if active.is_able(weight, topic, out) => {
                 most.min(usize::try_from(active.permits).unwrap_or(most))
@@ -34,7 +34,7 @@ impl Subscription {
             let next = Wish { kind: ReadKind::Next, from: self.read_position, entries };
             return (!self.failed_next.waits && !self.waits_for_index()).then_some(next);
         };
-        // Neighbours are read together; a hole ends the read.
+        // Consecutive entries are read together; a gap ends the read.
         let mut expected = first;
         let run = self.replay.from(first).take(entries).take_while(|(position, _)| {
             let fits = *position == expected;
@@ -52,7 +52,7 @@ impl Subscription {
         }
     }
 
-    /// A replay read brought nothing for these positions: they are acknowledged or gone.
+    /// Removes the positions `from..below` from the replay queue, because they are acknowledged or no longer exist.
     pub(crate) fn forget_replay(&mut self, from: Position, below: Position) {
         let waiting = self.replay.from(from).map(|(position, _)| position);
         let gone: Vec<Position> = waiting.take_while(|position| *position < below).collect();
@@ -62,7 +62,7 @@ impl Subscription {
         }
     }
 
-    /// The entry needs no delivery: reading goes on behind it.
+    /// Advances past an entry that needs no further delivery.
     pub(crate) fn skip(&mut self, kind: ReadKind, position: Position) {
         match kind {
             ReadKind::Next => self.read_position = position.next_entry(),
@@ -70,7 +70,7 @@ impl Subscription {
         }
     }
 
-    /// Nothing from `from` on and before `behind` will ever be read.
+    /// Advances past the entries `from..behind`, which will never be read.
     pub(crate) fn pass_over(&mut self, kind: ReadKind, from: Position, behind: Position) {
         match kind {
             ReadKind::Next => self.read_position = behind,
@@ -78,14 +78,14 @@ impl Subscription {
         }
     }
 
-    /// The batch of a new read starts with the next consumer.
+    /// Moves to the next consumer in round-robin order for the entries of a new read.
     pub(crate) fn begin_batch(&mut self) {
         if let Some(Mode::Shared) = self.mode {
             self.consumers.pass_turn();
         }
     }
 
-    /// Sends the entry to the consumer whose turn it is. False: nobody can take it, it stays where it was.
+    /// Sends the entry to the next consumer. Returns false if no consumer can take it; the entry then stays unsent.
     pub(crate) fn deliver(&mut self, kind: ReadKind, entry: Deliverable, now_ms: u64, out: &mut Outboxes) -> bool {
         if self.delay(kind, &entry, now_ms) {
             return true;
@@ -112,7 +112,7 @@ impl Subscription {
         true
     }
 
-    /// `key_slot`: of the entry, where keys have their consumers.
+    /// Sends the entry to the consumer `key`. `key_slot` is the entry's slot on a Key_Shared subscription.
     pub(super) fn send(
         &mut self,
         key: u64,
@@ -155,9 +155,10 @@ impl Subscription {
         });
     }
 
-    /// Who gets a message of this weight: round robin among the first priority level that has somebody with permits and room.
-    /// The rest of a chunked message waits for the consumer that has the beginning, and what follows waits with it: a client
-    /// gives permits back for chunks at once.
+    /// Chooses the consumer for a message of this weight: round-robin within the highest priority level that has a
+    /// consumer with permits and connection capacity. Later chunks of a message wait for the consumer that has the
+    /// first chunk, and block the entries after them. That is acceptable because clients return the permits for chunks
+    /// immediately.
     fn choose(&mut self, weight: usize, chunk: Option<Chunk>, out: &mut Outboxes) -> Option<u64> {
         if self.blocked {
             return None;

@@ -1,4 +1,4 @@
-//! What is acknowledged, and what has to be sent again.
+//! Applies acknowledgements and redelivery requests to the dispatch state.
 
 use managed_ledger::Position;
 
@@ -6,8 +6,8 @@ use super::Subscription;
 use super::consumer::Pending;
 
 impl Subscription {
-    /// The entry is acknowledged, or (`remaining` > 0) only that many of its messages are not yet. True: dispatch may be
-    /// possible again.
+    /// Records an acknowledgement that leaves `remaining` messages of the entry unacknowledged. Returns true if
+    /// dispatch may be possible again.
     pub(crate) fn acked(&mut self, key: u64, position: Position, remaining: u32, now_ms: u64) -> bool {
         self.counters.last_acked_ms = now_ms;
         self.consumers.change(key, |consumer| consumer.counters.last_acked_ms = now_ms);
@@ -18,13 +18,13 @@ impl Subscription {
         if remaining > 0 {
             return self.held_but(position, remaining);
         }
-        // Somebody may acknowledge what another got.
+        // A consumer may acknowledge an entry that was sent to another consumer.
         let Some(done) = self.consumers.take(position) else { return was_waiting };
         self.count_acks(done.consumer, u64::from(done.messages));
         self.settled(done)
     }
 
-    /// Its consumer is rid of an entry for good. True: dispatch may be possible again.
+    /// Releases an entry that its consumer no longer holds. Returns true if dispatch may be possible again.
     fn settled(&mut self, done: Pending) -> bool {
         let free = self.release(done.consumer, done.key_slot);
         self.unblock(done.consumer) || free
@@ -39,7 +39,7 @@ impl Subscription {
         }
     }
 
-    /// Nothing up to and including `position` is waited for or sent again.
+    /// Stops tracking all entries up to and including `position`, so that none is awaited or redelivered.
     pub(super) fn forget_through(&mut self, position: Position) {
         while let Some(first) = self.replay.first().filter(|first| *first <= position) {
             self.replay.remove(first);
@@ -53,16 +53,17 @@ impl Subscription {
         }
     }
 
-    /// Sends again what this consumer has not acknowledged: all of it, or the positions named.
+    /// Redelivers the consumer's unacknowledged entries: those in `positions`, or all if it is `None`.
     pub(crate) fn redeliver(&mut self, key: u64, positions: Option<&[Position]>, epoch: Option<u64>) {
         let is_shared = self.is_shared();
-        // Before its time has come the active consumer has nothing, and then it gets everything.
+        // During the failover delay the active consumer has received nothing, and afterwards it receives everything
+        // anyway.
         let rewinds = self.is_in_charge(key) && self.due_ms().is_none();
         if self.consumers.change(key, |consumer| consumer.epoch = consumer.epoch.max(epoch)).is_none() {
             return;
         }
         if is_shared {
-            // What it does not hold is acknowledged, or somebody else's.
+            // Positions that the consumer does not hold are acknowledged or belong to another consumer.
             for (position, pending) in self.consumers.take_from(key, positions) {
                 *self.redeliveries.entry(position).or_default() += 1;
                 self.give_back(position, pending);
@@ -73,8 +74,8 @@ impl Subscription {
         }
     }
 
-    /// Lets the subscription and this consumer go on if they have got rid of half of their limits. True: one of them was blocked
-    /// and no longer is.
+    /// Unblocks the subscription and the consumer if their unacknowledged messages are down to half of their limits.
+    /// Returns true if either was unblocked.
     pub(super) fn unblock(&mut self, key: u64) -> bool {
         let mut freed = false;
         if self.blocked && self.consumers.unacked() <= self.limits.unacked_per_subscription / 2 {

@@ -1,23 +1,25 @@
-//! Halving: whoever comes takes the lower half of the largest range.
+//! Auto-split hash ranges: a new consumer takes the lower half of the largest range.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::selector::{Owned, Slot};
 
-/// Invariant: the last range ends at `end`, unless there is none. Each consumer has one range.
+/// The hash ranges of an auto-split Key_Shared subscription.
+///
+/// Invariant: each consumer has one range, and the last range, if any, ends at `end`.
 pub(super) struct Splits {
-    /// The last slot of the last range. (No key has it; it stands for the end.)
+    /// The last slot of the last range. It is a sentinel: no key maps to it.
     end: u32,
-    /// Last slot of a range to its consumer; the range begins behind the one before.
+    /// Maps the last slot of each range to its consumer. A range begins after the previous one.
     ranges: BTreeMap<u32, u64>,
-    /// The other way round.
+    /// The inverse of `ranges`.
     lasts: BTreeMap<u64, u32>,
     /// Size and last slot of each range.
     sizes: BTreeSet<(Reverse<u32>, u32)>,
 }
 
-/// Nothing is left to be halved.
+/// No range is large enough to be split.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Exhausted {
     pub consumers: usize,
@@ -33,14 +35,14 @@ impl Splits {
         if last - first <= 1 { Err(Exhausted { consumers: self.ranges.len() }) } else { Ok(()) }
     }
 
-    /// Takes half of what is largest; [`Self::check_add`] said that there is something.
+    /// Gives the consumer half of the largest range. [`Self::check_add`] must have succeeded.
     pub(super) fn add(&mut self, consumer: u64) {
         let (first, last) = self.largest();
         let at = if self.ranges.is_empty() { self.end } else { last - (last - first) / 2 };
         self.set(at, Some(consumer));
     }
 
-    /// The range falls to the one above; the last one to the one below.
+    /// Merges the consumer's range into the next higher one, or into the next lower one if it is the last.
     pub(super) fn remove(&mut self, consumer: u64) {
         let Some(last) = self.lasts.remove(&consumer) else { return };
         self.set(last, None);
@@ -52,7 +54,8 @@ impl Splits {
         }
     }
 
-    /// Lets a range end there, or none. That changes the size of the one above, too.
+    /// Adds the range boundary at `last`, or removes it if `consumer` is `None`. This also changes the size of the next
+    /// higher range.
     fn set(&mut self, last: u32, consumer: Option<u64>) {
         let below = self.below(last).unwrap_or(0);
         let above = self.ranges.range(last + 1..).next().map(|(above, _)| *above);
@@ -74,7 +77,7 @@ impl Splits {
         self.sizes.extend(new.into_iter().flatten());
     }
 
-    /// Where the range before ends.
+    /// The last slot of the preceding range.
     fn below(&self, last: u32) -> Option<u32> {
         self.ranges.range(..last).next_back().map(|(below, _)| *below)
     }
@@ -98,7 +101,7 @@ impl Splits {
         self.ranges.iter().map(range).collect()
     }
 
-    /// The bounds of the largest range (the lowest of equals), the lower one not being part of it.
+    /// The bounds of the largest range, the lower bound being exclusive. The lowest range wins a tie.
     fn largest(&self) -> (u32, u32) {
         self.sizes.first().map_or((0, self.end), |(Reverse(size), last)| (last - size, *last))
     }

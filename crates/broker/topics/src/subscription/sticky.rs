@@ -1,16 +1,18 @@
-//! Ranges that consumers declare themselves.
+//! Sticky hash ranges, which consumers declare themselves.
 
 use std::collections::BTreeMap;
 
 use super::selector::{Owned, Slot, range_slot};
 use crate::consuming::HashRange;
 
-/// Invariant: ranges do not meet, so no slot has two consumers.
+/// The declared hash ranges of a subscription's consumers.
+///
+/// Invariant: ranges do not overlap, so no slot has two consumers.
 #[derive(Default)]
 pub(super) struct Sticky {
-    /// First slot of a range to its last one, and who declared it.
+    /// Maps the first slot of each range to its last slot and its consumer.
     ranges: BTreeMap<i32, (i32, u64)>,
-    /// By consumer: the first slots of its ranges.
+    /// The first slots of each consumer's ranges.
     firsts: BTreeMap<u64, Vec<i32>>,
 }
 
@@ -18,7 +20,7 @@ pub(super) struct Sticky {
 pub(super) enum Refusal {
     NoRanges,
     Backwards,
-    /// Another consumer has a slot of it.
+    /// A range overlaps with a range of this other consumer.
     Conflict(u64),
 }
 
@@ -41,7 +43,7 @@ impl Sticky {
         }
     }
 
-    /// [`Self::check_add`] said yes.
+    /// Adds a consumer's ranges. [`Self::check_add`] must have succeeded.
     pub(super) fn add(&mut self, consumer: u64, ranges: &[HashRange]) {
         let mut ranges = ranges.to_vec();
         ranges.sort_unstable_by_key(|range| range.first);
@@ -63,19 +65,19 @@ impl Sticky {
         }
     }
 
-    /// Nobody: the keys of the slot wait.
+    /// Returns the slot's consumer, or `None` if no consumer has declared the slot.
     pub(super) fn select(&self, slot: Slot) -> Option<u64> {
         let slot = i32::from(slot.number());
         self.owner_in(slot, slot)
     }
 
-    /// Who has any of the slots `first..=last`.
+    /// Returns a consumer that owns any of the slots `first..=last`.
     fn owner_in(&self, first: i32, last: i32) -> Option<u64> {
         let (_, (end, owner)) = self.ranges.range(..=last).next_back()?;
         (*end >= first).then_some(*owner)
     }
 
-    /// In order.
+    /// The ranges of all consumers, in ascending order.
     pub(super) fn owned(&self) -> Vec<Owned> {
         self.ranges.iter().map(owned).collect()
     }

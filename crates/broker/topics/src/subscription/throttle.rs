@@ -1,4 +1,4 @@
-//! Holds a subscription to its limits.
+//! Enforces the dispatch rate limits of a subscription.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,24 +8,26 @@ use rate_limit::{Limit, Pace, Rates};
 
 use super::Subscription;
 
-/// What is sent is charged afterwards, so that a batch goes out whole and is waited out.
+/// A subscription's dispatch rate limiter. Entries are charged after they are sent, so a batch is sent whole and the
+/// pause follows it.
 pub(crate) struct Throttle {
-    /// Its own limit; others it shares.
+    /// The subscription's own limit. The other limits in `pace` are shared.
     own: Arc<Limit>,
     pace: Pace,
-    /// In the entry that was sent last.
+    /// The number of messages in the last entry sent.
     messages_per_entry: u64,
-    /// It has no backlog, and such are not held up.
+    /// Throttling is suspended because the subscription has no backlog and only subscriptions with a backlog are
+    /// throttled.
     pub is_off: bool,
 }
 
 impl Throttle {
-    /// Until when nothing may be sent.
+    /// The time until which nothing may be sent, or `None` if the subscription is not throttled.
     pub(crate) fn rests_until(&self, now: Duration) -> Option<Duration> {
         self.pace.rests_until(now).filter(|_| !self.is_off)
     }
 
-    /// A read of more than may be sent before the next rest would have to be done again.
+    /// Caps a read at what may be sent before the next pause, because any excess would have to be read again.
     pub(crate) fn worth_reading(&self, now: Duration, limit: ReadLimit) -> ReadLimit {
         if self.is_off {
             return limit;
@@ -36,7 +38,7 @@ impl Throttle {
         ReadLimit { max_entries, max_bytes: least(limit.max_bytes, bytes) }
     }
 
-    /// An entry was sent, by a shard of that number. `counted`: as how many messages it counts.
+    /// Charges an entry that `shard` has sent. `counted` is the number of messages it counts as.
     pub(crate) fn charge(&mut self, now: Duration, shard: usize, counted: u64, bytes: u64) {
         if !self.is_off {
             self.messages_per_entry = counted.max(1);
@@ -46,7 +48,7 @@ impl Throttle {
 }
 
 impl Subscription {
-    /// Puts these limits in force: its own, and those it shares.
+    /// Applies the subscription's own rates and the limits it shares with other subscriptions.
     pub(crate) fn set_rates(&mut self, now: Duration, own: Rates, shared: &[Arc<Limit>]) {
         if !own.is_limited() && shared.is_empty() {
             self.throttle = None;

@@ -1,7 +1,7 @@
-//! When the backlog of a topic is over its quota, and what is done about it: pure decisions.
+//! Pure functions that decide whether a topic's backlog exceeds its quota and what to do about it.
 //!
-//! A backlog is what lies behind the mark-delete position of the slowest durable subscription. Readers and the cursors of the
-//! system hold nobody up.
+//! The backlog is everything after the mark-delete position of the slowest durable subscription. Readers and system
+//! cursors do not count.
 
 use std::time::Duration;
 
@@ -9,19 +9,19 @@ use broker_types::BrokerErrorKind;
 use managed_ledger::{LedgerStats, Position};
 use policies::{BacklogPolicy, BacklogQuota};
 
-/// Eviction goes down to this part of a limit, so that it is not needed again at once.
+/// Eviction reduces the backlog to this fraction of the limit, so that it is not needed again immediately.
 const TARGET: f64 = 0.9;
 
 /// The two quotas of a topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Quotas {
-    /// Its limit in bytes counts.
+    /// The size quota; only its byte limit applies.
     pub size: BacklogQuota,
-    /// Its limit in seconds counts.
+    /// The age quota; only its time limit applies.
     pub age: BacklogQuota,
 }
 
-/// In the order in which evictions are counted, too.
+/// The two kinds of quota. The order is also the index into the eviction counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QuotaType {
     Size,
@@ -29,28 +29,28 @@ pub(super) enum QuotaType {
 }
 
 pub(super) struct Backlog<'a> {
-    /// Of the topic, in order.
+    /// The topic's ledgers, in order.
     pub ledgers: &'a [LedgerStats],
-    /// The mark-delete position it begins behind; `None`: there is no durable subscription.
+    /// The mark-delete position after which the backlog begins; `None` if there is no durable subscription.
     pub behind: Option<Position>,
     pub since: Option<Since>,
 }
 
-/// How long the first message of a backlog has been there, in Unix milliseconds.
+/// The time from which the age of a backlog's first message is measured, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Since {
     Published(u64),
-    /// It has not been looked at: its ledger was closed then, so it is at least as old.
+    /// The message has not been read. Its ledger was closed at this time, so the message is at least that old.
     LedgerClosed(u64),
 }
 
-/// What a topic does about a backlog that is over its quota.
+/// The action that a topic takes when its backlog exceeds a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Remedy {
     SendProducersAway,
-    /// Everything up to there counts as acknowledged.
+    /// Acknowledge everything up to and including this position.
     EvictThrough(Position),
-    /// Everything that was published so long ago does.
+    /// Acknowledge everything published longer ago than this.
     EvictOlderThan(Duration),
 }
 
@@ -63,19 +63,19 @@ impl Since {
 }
 
 impl Quotas {
-    /// Whether it matters how old a backlog is.
+    /// Whether an age limit is set.
     pub(super) fn limit_age(&self) -> bool {
         self.age.limit_seconds > 0
     }
 
-    /// Whether any backlog can exceed them.
+    /// Whether a size limit or an age limit is set.
     pub(super) fn limit_anything(&self) -> bool {
         self.size.limit_bytes >= 0 || self.limit_age()
     }
 
     fn is_exceeded(&self, quota: QuotaType, backlog: &Backlog<'_>, unix_ms: u64) -> bool {
         match quota {
-            // A limit of 0 bytes is exceeded without a backlog, too, as in the original.
+            // As in Pulsar, a limit of 0 bytes is exceeded even without a backlog.
             QuotaType::Size => u64::try_from(self.size.limit_bytes).is_ok_and(|limit| backlog.bytes() >= limit),
             QuotaType::Age => match (u64::try_from(self.age.limit_seconds), backlog.since) {
                 (Err(_) | Ok(0), _) | (_, None) => false,
@@ -84,7 +84,7 @@ impl Quotas {
         }
     }
 
-    /// Why a new producer is refused, if it is.
+    /// The error with which a new producer is rejected, if any.
     pub(super) fn refusal(&self, backlog: &Backlog<'_>, unix_ms: u64) -> Option<BrokerErrorKind> {
         let both = [(QuotaType::Size, self.size.policy), (QuotaType::Age, self.age.policy)];
         both.into_iter().find_map(|(quota, policy)| {
@@ -97,7 +97,8 @@ impl Quotas {
         })
     }
 
-    /// What is to be done now, and because of which quota. Age is not looked at while the size is too large, as in the original.
+    /// The action to take now, and the quota that requires it. As in Pulsar, the age is not checked while the size
+    /// quota is exceeded.
     pub(super) fn remedy(&self, backlog: &Backlog<'_>, unix_ms: u64) -> Option<(QuotaType, Remedy)> {
         let exceeded = |quota: &QuotaType| self.is_exceeded(*quota, backlog, unix_ms);
         let quota = [QuotaType::Size, QuotaType::Age].into_iter().find(exceeded)?;
@@ -127,7 +128,7 @@ impl Backlog<'_> {
         self.behind.map_or(0, |position| bytes_behind(self.ledgers, position))
     }
 
-    /// The last entry that goes so that `target` bytes are left. An entry that is needed to have so many stays.
+    /// The last entry to evict so that at least `target` bytes remain.
     fn end_of_surplus(&self, target: u64) -> Option<Position> {
         let behind = self.behind?;
         let mut surplus = self.bytes().saturating_sub(target);
@@ -156,17 +157,17 @@ impl Backlog<'_> {
     }
 }
 
-/// Bytes behind a position: the entries of a ledger are taken to be of one size, as in the original.
+/// Estimates the bytes after a position. As in Pulsar, all entries of a ledger are assumed to have the same size.
 pub(super) fn bytes_behind(ledgers: &[LedgerStats], position: Position) -> u64 {
     ledgers.iter().map(|part| bytes_left(part, position)).sum()
 }
 
-/// When the ledger of the first entry behind a position was closed; `None` while it is open, or if there is no such entry.
+/// When the ledger of the first entry after `position` was closed; `None` if it is open or there is no such entry.
 pub(super) fn closed_ms_behind(ledgers: &[LedgerStats], position: Position) -> Option<u64> {
     ledgers.iter().find(|part| entries_passed(part, position) < part.entries)?.closed_ms
 }
 
-/// How many entries of the ledger are not behind the position.
+/// The number of the ledger's entries at or before `position`.
 fn entries_passed(part: &LedgerStats, position: Position) -> u64 {
     match part.ledger.cmp(&position.ledger) {
         std::cmp::Ordering::Less => part.entries,
@@ -190,7 +191,8 @@ mod tests {
 
     const NOW_MS: u64 = 1_000_000;
 
-    /// Ledgers 1, 2, … with `entries` of 100 bytes each, closed so many seconds ago; `-`: open.
+    /// Parses ledgers 1, 2, … from `entries@age`: entries of 100 bytes each, closed `age` seconds ago, or open if `age`
+    /// is `-`.
     fn ledgers(text: &str) -> Vec<LedgerStats> {
         let part = |(index, part): (usize, &str)| {
             let (entries, age) = part.split_once('@').unwrap();
@@ -218,8 +220,9 @@ mod tests {
         BacklogQuota { limit_bytes: limit, limit_seconds: limit, policy }
     }
 
-    /// `behind`: the slowest mark-delete position. `quotas`: bytes, then seconds, each with `h`old, e`x`ception or `e`viction.
-    /// `published`: seconds ago, if it was looked up.
+    /// `behind` is the slowest mark-delete position. `quotas` gives bytes, then seconds, each followed by its policy:
+    /// `h` (hold), `x` (exception) or `e` (eviction). `published` is the first message's age in seconds, if it was
+    /// read.
     fn check(parts: &str, behind: &str, published: Option<u64>, quotas: &str, remedy: &str, refusal: &str) {
         let parts = ledgers(parts);
         let (size, age) = quotas.split_once(' ').unwrap();
@@ -255,32 +258,33 @@ mod tests {
         // Without a durable subscription there is no backlog; a limit of 0 is exceeded all the same.
         check("10@-", "", None, "1x -1h", "nothing", "");
         check("10@-", "", None, "0x -1h", "Size: producers go", "fail");
-        // Down to 900, to the entry.
+        // Eviction goes down to 900 bytes, exact to the entry.
         check("10@-", "1:-1", None, "1000e -1h", "Size: through 1:0", "");
         check("20@-", "1:4", None, "1000e -1h", "Size: through 1:10", "");
-        // Ledgers that are passed count for nothing; those before the open one go first.
+        // Consumed ledgers do not count, and closed ledgers are evicted before the open one.
         check("5@9 5@8 10@-", "1:-1", None, "1000e -1h", "Size: through 3:0", "");
         check("5@9 5@8 10@-", "1:4", None, "1200e -1h", "Size: through 2:3", "");
         check("5@9 5@8 10@-", "1:1", None, "1500e -1h", "Size: through 2:0", "");
         check("5@9 0@8 0@-", "1:-1", None, "0e -1h", "Size: through 1:4", "");
-        // A single message that is larger than the quota stays, as in the original.
+        // As in Pulsar, a single message larger than the quota is not evicted.
         check("1@-", "1:-1", None, "50e -1h", "nothing", "");
     }
 
     #[test]
     fn ages() {
-        // Estimated: messages are as old as their ledger is closed, and those of the open one have no age.
+        // Estimated ages: a message's age is the time since its ledger was closed; messages in the open ledger have
+        // none.
         check("5@30 5@20 5@10 5@-", "1:-1", None, "-1h 30h", "nothing", "");
         check("5@30 5@20 5@10 5@-", "1:-1", None, "-1h 29h", "Age: producers go", "wait");
         check("5@30 5@20 5@10 5@-", "1:4", None, "-1h 20x", "nothing", "");
         check("5@30 5@20 5@10 5@-", "1:4", None, "-1h 19x", "Age: producers go", "fail");
         check("5@30 5@20 5@10 5@-", "3:4", None, "-1h 1x", "nothing", "");
         check("5@30 5@20 5@10 5@-", "4:4", None, "-1h 1x", "nothing", "");
-        // Only whole ledgers that are too old go.
+        // Only whole ledgers that are too old are evicted.
         check("5@30 5@20 5@10 5@-", "1:2", None, "-1h 19e", "Age: through 2:4", "");
         check("5@30 0@20 5@10 5@-", "1:2", None, "-1h 15e", "Age: through 1:4", "");
         check("5@30 5@20 5@10 5@-", "1:2", None, "-1h 1e", "Age: through 3:4", "");
-        // By the message itself.
+        // Precise ages, from the message's publish time.
         check("5@-", "1:2", Some(10), "-1h 10x", "nothing", "");
         check("5@-", "1:2", Some(11), "-1h 10x", "Age: producers go", "fail");
         check("5@-", "1:2", Some(11), "-1h 10e", "Age: older than 9s", "");
@@ -308,7 +312,7 @@ mod tests {
         let quota = BacklogQuota { limit_bytes: 10240, limit_seconds: -1, policy: BacklogPolicy::ProducerException };
         assert_eq!(serde_json::to_string(&quota).unwrap(), stored);
         assert_eq!(serde_json::from_str::<BacklogQuota>(stored).unwrap(), quota);
-        // Before version 2.9 there was but one limit.
+        // Before Pulsar 2.9 there was only one limit.
         let old = r#"{"limit":10240,"policy":"producer_exception"}"#;
         let quota = BacklogQuota { limit_seconds: 0, ..quota };
         assert_eq!(serde_json::from_str::<BacklogQuota>(old).unwrap(), quota);

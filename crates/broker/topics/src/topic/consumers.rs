@@ -1,4 +1,4 @@
-//! Consumers of a topic: joining, leaving, and what each of them asks.
+//! Consumers of a topic: subscribing, disconnecting, and consumer commands.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ impl Topic {
         }
         let name: Arc<str> = request.subscription.as_str().into();
         if self.consuming.subscriptions.get(&name).is_some_and(|present| present.resetting) {
-            // Clients that wait too long ask again.
+            // Clients that wait too long send a new request, so drop the abandoned ones.
             let returning = self.consuming.returning.entry(name).or_default();
             returning.retain(|joining| !joining.is_given_up());
             return returning.push(Joining::Consumer { request, reply });
@@ -90,7 +90,7 @@ impl Topic {
         }
     }
 
-    /// Nobody uses it with a type of its own, and nothing is in it.
+    /// Whether the topic is empty, has no producers, and has only consumers that accept any schema.
     pub(super) fn is_idle(&self) -> bool {
         let consumers = self.consuming.subscriptions.values().flat_map(|subscription| subscription.consumers().iter());
         self.publishing.producers.is_empty()
@@ -149,8 +149,8 @@ impl Topic {
         })
     }
 
-    /// Moves the subscription back by that much time (its other consumers are closed), then joins it. A move that fails is
-    /// no reason to refuse: the consumer begins where the subscription stands.
+    /// Rewinds the subscription by `rollback`, which closes its other consumers, and then adds the consumer. If the
+    /// rewind fails, the consumer is still accepted and starts at the subscription's current position.
     fn join_rolled_back(
         &mut self,
         name: &Arc<str>,
@@ -184,7 +184,7 @@ impl Topic {
             Ok(_) => return self.join_expected(&name, request, reply, turn),
             Err(error) => {
                 let error = read_error(&error);
-                tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot begin at a time");
+                tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot roll the subscription back to the requested start time");
                 return self.join_expected(&name, request, reply, turn);
             }
         };
@@ -207,7 +207,7 @@ impl Topic {
         let name: Arc<str> = request.subscription.as_str().into();
         if let Err(error) = result {
             let error = cursor_error(&error);
-            tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot begin at a time");
+            tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot roll the subscription back to the requested start time");
         }
         self.end_reset(&name);
         self.join_expected(&name, request, reply, turn);
@@ -264,18 +264,19 @@ impl Topic {
         self.drop_unused(&name, turn);
     }
 
-    /// Tells the consumers to reconnect; a non-durable subscription goes with them.
+    /// Tells the consumers to reconnect. A non-durable subscription is removed with them.
     pub(super) fn disconnect_consumers(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
         self.close_consumers(name, Comeback::LookUp, turn);
         self.drop_unused(name, turn);
     }
 
-    /// The same, but even a non-durable subscription stays, for their return.
+    /// Tells the consumers to reconnect, and keeps even a non-durable subscription for their return.
     pub(super) fn close_consumers(&mut self, name: &Arc<str>, comeback: Comeback, turn: &mut Turn<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         for &Consumer { key, slot, consumer_id, .. } in subscription.consumers().iter() {
             turn.out.push(slot, Outgoing::CloseConsumer { consumer_id, comeback });
-            // Who asked for this is answered behind it, perhaps at once and on another thread.
+            // The close must precede the reply to the request that caused it, which may be sent at once on another
+            // thread.
             turn.out.say_now(slot);
             self.consuming.consumers.remove(&key);
             turn.out.release(slot);
@@ -293,7 +294,7 @@ impl Topic {
         };
         match command {
             ConsumerCommand::Seek { reply, .. } if self.ledger.managed().is_none() => {
-                // There is nowhere to go, and the original says yes to that.
+                // There is nothing to seek in, and Pulsar reports success.
                 drop(reply.send(Ok(())));
             }
             ConsumerCommand::LastMessageId { reply } if self.ledger.managed().is_none() => {
@@ -318,7 +319,7 @@ impl Topic {
                     let message = "Unconnected or shared consumer attempting to unsubscribe";
                     return drop(reply.send(refused(BrokerErrorKind::Metadata, message)));
                 }
-                // Its own connection knows that this consumer ends.
+                // No `CloseConsumer` is needed: the consumer's own connection requested this.
                 self.remove_consumer(key, turn);
                 self.delete_cursor(&name, reply, turn);
             }
@@ -342,7 +343,7 @@ impl Topic {
             return refused(BrokerErrorKind::ConsumerNotFound, "Consumer not found");
         };
         Ok(ConsumerSnapshot {
-            // Without its keys, which take a look at those of all others.
+            // Omit the key hash ranges, because computing them involves all other consumers.
             stats: super::stats::consumer_stats(consumer, None),
             sub_type: subscription.sub_type().map_or("None", SubscriptionType::name),
             msg_backlog: self.readable_backlog(subscription.cursor),
@@ -350,11 +351,11 @@ impl Topic {
     }
 }
 
-/// The consumer was closed by the broker while the command was on its way.
+/// Answers a command whose consumer the broker closed while the command was in the mailbox.
 fn no_consumer(command: ConsumerCommand) {
     let gone = || BrokerError::new(BrokerErrorKind::Metadata, "Consumer not found");
     match command {
-        // A dropped receipt tells.
+        // A dropped `AckReceipt` sends an error response.
         ConsumerCommand::Flow(_)
         | ConsumerCommand::Ack(..)
         | ConsumerCommand::AckInTransaction(..)

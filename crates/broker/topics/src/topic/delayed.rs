@@ -1,6 +1,7 @@
-//! What a topic does for the indexes of delayed messages of its subscriptions.
+//! Runs the jobs of the delayed-delivery indexes of a topic's subscriptions.
 //!
-//! The ledgers of an index go before the cursor that names them: an index may be lost at any time, but their names must not.
+//! An index's ledgers are deleted before the cursor that references them: an index may be lost at any time, but the ids
+//! of its ledgers must not be.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::chores::Chore;
 use crate::chores::delayed::{DelayChore, DelayDone, Whose};
 use crate::subscription::{Delayed, ReadKind, Subscription};
 
-/// A cursor as an index sees it.
+/// Adapts a managed ledger cursor to the index's [`Cursor`] trait.
 pub(super) struct Acked<'a>(pub &'a TopicLog, pub CursorId);
 
 impl Cursor for Acked<'_> {
@@ -30,33 +31,33 @@ impl Cursor for Acked<'_> {
 }
 
 impl Subscription {
-    /// Takes the properties of its cursor: those of its users, and the one that names its index.
+    /// Loads the cursor's properties: the user properties, and the one that lists the index's ledgers.
     pub(super) fn take_stored(&mut self, mut properties: BTreeMap<String, String>) {
         let names = properties.remove(PROPERTY).filter(|_| self.durable);
         self.delays = names.map(|names| Delayed::new(Index::stored_in(read_names(&names))));
         self.properties = properties;
     }
 
-    /// The other way round.
+    /// The properties to store with the cursor; the inverse of [`Self::load_properties`].
     pub(super) fn stored_properties(&self) -> BTreeMap<String, String> {
         let names = self.delays.as_ref().and_then(|delayed| write_names(delayed.index.ledgers()));
         self.properties.clone().into_iter().chain(names.map(|names| (PROPERTY.to_owned(), names))).collect()
     }
 }
 
-/// Without the one that users have no say in.
+/// Removes the index's internal property, which users may not set.
 pub(super) fn of_users(mut properties: BTreeMap<String, String>) -> BTreeMap<String, String> {
     properties.remove(PROPERTY);
     properties
 }
 
 impl Topic {
-    /// Begins what the index of a subscription wants done.
+    /// Starts the jobs that a subscription's index requests.
     pub(super) fn serve_index(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
         let is_staying = self.is_staying();
         let Some(subscription) = self.consuming.subscriptions.get_mut(name).filter(|one| one.durable) else { return };
         let (cursor, reader) = (subscription.cursor, subscription.reader);
-        // The next owner goes on with it.
+        // If the topic is closing without being deleted, its next owner continues the work.
         let Some(delayed) = subscription.delays.as_mut().filter(|_| is_staying || self.delete.is_some()) else {
             return;
         };
@@ -87,7 +88,8 @@ impl Topic {
         match done {
             DelayDone::Index { whose, done } => self.index_served(&whose, done, turn),
             DelayDone::Gathered { reader, from, entries } => {
-                // There are gaps between them: they are no answer to any other read from there.
+                // These entries have gaps, so they must not be taken as the result of any other read from that
+                // position.
                 let awaited = Some((from, ReadKind::Replay));
                 let Some(subscription) = self.consuming.reader(reader).filter(|one| one.reading == awaited) else {
                     return;
@@ -97,7 +99,8 @@ impl Topic {
                 } else {
                     self.entries_read(reader, from, Ok(entries), turn);
                 }
-                // Else it would be fetched over and over, as a chunk is that waits for one consumer.
+                // Otherwise an entry that stays undelivered, such as a chunk waiting for one consumer, would be fetched
+                // repeatedly.
                 if let Some(subscription) =
                     self.consuming.reader(reader).filter(|one| one.wants(ReadKind::Replay, from))
                 {
@@ -115,7 +118,7 @@ impl Topic {
         let Some(delayed) = &mut subscription.delays else { return };
         if !delayed.index.done(done, &Acked(&self.ledger, subscription.cursor)) {
             tracing::warn!(topic = %self.name, subscription = %name,
-                "the index of delayed messages cannot be read: it is made anew from the topic");
+                "cannot read the delayed-delivery index; rebuilding it from the topic");
             subscription.discard_delays();
         }
         self.serve_index(name, turn);
@@ -146,7 +149,7 @@ impl Topic {
         self.serve_index(name, turn);
     }
 
-    /// The topic closes. If it is to be deleted, its indexes go first.
+    /// Called when the topic closes. If it is being deleted, its indexes are deleted first.
     pub(super) fn close_indexes(&mut self, turn: &mut Turn<'_>) {
         if self.delete.is_some() {
             self.consuming.subscriptions.values_mut().for_each(|subscription| subscription.discard_delays());

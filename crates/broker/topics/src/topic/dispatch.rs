@@ -1,4 +1,4 @@
-//! From the managed ledger to the consumers.
+//! Dispatch: reads entries from the managed ledger and hands them to the subscriptions.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,7 @@ use crate::chores::delayed::DelayChore;
 use crate::subscription::{Deliverable, ReadKind, Subscription};
 
 impl Topic {
-    /// Sends what can be sent. Called once at the end of a turn in which something changed.
+    /// Sends everything that can be sent. Called once at the end of a loop iteration in which the topic changed.
     pub(crate) fn dispatch(&mut self, turn: &mut Turn<'_>) {
         self.dirty = false;
         self.read_transactions(turn);
@@ -45,7 +45,7 @@ impl Topic {
             passing.let_go();
         }
         indexed.iter().for_each(|name| self.serve_index(name, turn));
-        // Somebody may have come upon a transaction.
+        // Dispatch may have found a transactional entry.
         self.read_transactions(turn);
         self.call_for_delayed(turn);
         self.call_for_rested(turn);
@@ -57,7 +57,7 @@ impl Topic {
         self.consuming.subscriptions.values().any(|subscription| subscription.reading.is_some())
     }
 
-    /// The answer to a read that had to wait.
+    /// Handles the result of an asynchronous read.
     pub(super) fn entries_read(
         &mut self,
         reader: u64,
@@ -68,7 +68,7 @@ impl Topic {
         let Some(subscription) = self.consuming.reader(reader) else {
             return;
         };
-        // Anything else was asked for before a rewind.
+        // Any other result belongs to a read from before a rewind.
         let Some((expected, kind)) = subscription.reading.filter(|(expected, _)| *expected == from) else { return };
         subscription.reading = None;
         match result {
@@ -85,7 +85,7 @@ impl Topic {
                 match behind {
                     Some(behind) => {
                         tracing::error!(%topic, subscription = %name, position = %from, error = %Chain(&error),
-                            "messages are lost: the subscription goes on behind them (autoSkipNonRecoverableData)");
+                            "entries are lost; the subscription skips them (autoSkipNonRecoverableData)");
                         subscription.pass_over(kind, from, behind);
                         self.dirty = true;
                         return;
@@ -97,7 +97,7 @@ impl Topic {
                             "an entry cannot be read, and the subscription stops before it: {command}");
                     }
                     None => {
-                        tracing::warn!(%topic, subscription = %name, position = %from, error = %Chain(&error), "cannot read, trying again");
+                        tracing::warn!(%topic, subscription = %name, position = %from, error = %Chain(&error), "cannot read entries for the subscription, trying again");
                     }
                 }
                 subscription.read_failed(kind, turn.now.monotonic_ms);
@@ -105,7 +105,7 @@ impl Topic {
         }
     }
 
-    /// Reads that failed are tried again when it is time.
+    /// Retries the failed reads whose backoff has elapsed.
     pub(super) fn retry_reads(&mut self, now_ms: u64) {
         for subscription in self.consuming.subscriptions.values_mut() {
             self.dirty |= subscription.retry_reads(now_ms);
@@ -113,7 +113,7 @@ impl Topic {
     }
 }
 
-/// With so many entries before it a subscription has a backlog.
+/// For throttling, a subscription with at least this many unacknowledged entries counts as having a backlog.
 const BACKLOG_ENTRIES: u64 = 1000;
 
 fn dispatch(subscription: &mut Subscription, ledger: &mut TopicLog, followers: &mut Followers, turn: &mut Turn<'_>) {
@@ -162,7 +162,7 @@ fn dispatch(subscription: &mut Subscription, ledger: &mut TopicLog, followers: &
             }
             Read::AtEnd => match wish.kind {
                 ReadKind::Next => return,
-                // Everything from there on is gone.
+                // No entry from this position on exists any more.
                 ReadKind::Replay => subscription.forget_replay(from, Position::LATEST),
             },
         }
@@ -175,7 +175,7 @@ fn step_over_delayed(subscription: &mut Subscription, ledger: &TopicLog) {
     }
 }
 
-/// How an operator makes a subscription go on behind an entry that is lost.
+/// The instruction that tells an operator how to skip a lost entry.
 fn way_past(ledger: &TopicLog, subscription: &Subscription, topic: &str, lost: Position) -> String {
     let is_first = ledger.next_unacked(subscription.cursor, Position::EARLIEST) == lost;
     let when = if is_first { "" } else { ", once all before it is acknowledged," };
@@ -183,7 +183,7 @@ fn way_past(ledger: &TopicLog, subscription: &Subscription, topic: &str, lost: P
     format!("step over it{when} with `pulsar-admin topics skip --count 1 --subscription {subscription} {topic}`")
 }
 
-/// One word for a shell, whatever a client has put into it: what is shown is pasted.
+/// Quotes client-controlled text as one shell word, because operators paste the command.
 fn shell_word(text: &str) -> Cow<'_, str> {
     let is_plain = |char: char| char.is_ascii_alphanumeric() || "_-./:@%+=,".contains(char);
     if !text.is_empty() && text.chars().all(is_plain) {
@@ -199,8 +199,8 @@ fn shell_word(text: &str) -> Cow<'_, str> {
     format!("$'{}'", escaped.collect::<String>()).into()
 }
 
-/// Sends entries that were read. False: somebody has to make room first, or the subscription rests; what is left will be read
-/// again.
+/// Dispatches entries that were read. Returns false if dispatch stopped early, for example because consumers are full
+/// or the subscription is throttled; the remaining entries are read again later.
 fn deliver(
     subscription: &mut Subscription,
     ledger: &mut TopicLog,
@@ -212,7 +212,7 @@ fn deliver(
 ) -> bool {
     subscription.begin_batch();
     if let (ReadKind::Replay, Some(first)) = (kind, entries.first()) {
-        // What was to be sent again and is no longer there has been trimmed, so it was acknowledged.
+        // Replay entries that no longer exist have been trimmed, so they were acknowledged.
         subscription.forget_replay(from, first.position);
     }
     for entry in entries {
@@ -245,7 +245,8 @@ fn deliver(
     true
 }
 
-/// Sends an entry that is not acknowledged. False: somebody has to make room first, or the subscription rests now.
+/// Dispatches one unacknowledged entry. Returns false if dispatch must stop, for example because consumers are full or
+/// the subscription is now throttled.
 pub(super) fn deliver_entry(
     subscription: &mut Subscription,
     ledger: &mut TopicLog,
@@ -292,7 +293,7 @@ pub(super) fn deliver_entry(
     throttle.rests_until(turn.time()).is_none()
 }
 
-/// The entry is for no consumer: it counts as acknowledged.
+/// Acknowledges and skips an entry that no consumer may see.
 fn pass_by(
     subscription: &mut Subscription,
     ledger: &mut TopicLog,
@@ -305,7 +306,7 @@ fn pass_by(
     subscription.skip(kind, position);
 }
 
-/// How many bits are set: the messages of a batch that are not acknowledged.
+/// Counts the set bits of an ack set, which are the batch's unacknowledged messages.
 pub(super) fn count_unacked(words: &[i64]) -> u32 {
     words.iter().map(|word| word.count_ones()).sum()
 }

@@ -1,4 +1,4 @@
-//! The end of a topic: nothing more is published, and consumers that have everything are told.
+//! Topic termination: nothing more can be published, and consumers that have caught up are notified.
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::{CloseError, Position};
@@ -8,10 +8,11 @@ use super::{State, Topic, Turn};
 use crate::mailbox::Reply;
 
 impl Topic {
-    /// Ends the topic for good, when everything sent before is stored. Answers with the last entry; idempotent.
+    /// Terminates the topic permanently, once all earlier publishes are stored. Replies with the last entry's position.
+    /// Idempotent.
     pub(super) fn terminate(&mut self, reply: Reply<Position>, turn: &mut Turn<'_>) {
         if self.ledger.terminated().is_none() && self.may_have_open_transactions(turn) {
-            // No marker could end them, and consumers would never come to the end.
+            // No marker could be written to end them, and consumers would never reach the end.
             let message = format!("cannot terminate topic {} while transactions are open in it", self.name);
             return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))));
         }
@@ -25,12 +26,13 @@ impl Topic {
             Some(Waiting::Terminate { reply }) => reply,
             Some(_) | None => return,
         };
-        // What came meanwhile was not taken. Whoever sends it again learns that the topic has ended, or goes on.
+        // Publishes that arrived meanwhile were ignored. A producer that resends them gets `TopicTerminated`, or
+        // continues if termination failed.
         self.disconnect_producers(turn);
         if let Ok(at) = &result {
             tracing::info!(topic = %self.name, at = %at, "topic terminated");
             if matches!(self.state, State::Interrupted(_)) {
-                // Nothing is left that could be resumed.
+                // A terminated topic has no writes to resume.
                 self.state = State::Open;
             }
             self.dirty = true;
@@ -41,7 +43,7 @@ impl Topic {
         drop(reply.send(result.map_err(error)));
     }
 
-    /// `TopicTerminated` for whoever wants to publish.
+    /// Fails with `TopicTerminated` if the topic is terminated or being terminated.
     pub(super) fn check_not_ended(&self) -> Result<(), BrokerError> {
         if self.terminating || self.ledger.terminated().is_some() {
             return Err(BrokerError::new(BrokerErrorKind::TopicTerminated, "Topic was already terminated"));
@@ -49,7 +51,7 @@ impl Topic {
         Ok(())
     }
 
-    /// Tells consumers whose subscriptions have acknowledged everything that nothing more will come.
+    /// Sends the end-of-topic notification to the consumers of subscriptions that have acknowledged everything.
     pub(super) fn tell_ends(&mut self, turn: &mut Turn<'_>) {
         if self.ledger.terminated().is_none() {
             return;

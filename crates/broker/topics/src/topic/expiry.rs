@@ -1,4 +1,4 @@
-//! Expiring messages of a subscription: what is old, or up to a position, counts as acknowledged.
+//! Message expiry: acknowledges a subscription's messages by age or up to a position.
 
 use std::sync::Arc;
 
@@ -11,11 +11,12 @@ use super::{State, Topic, Turn};
 use crate::consuming::Expiry;
 use crate::mailbox::Reply;
 
-/// A backlog below this is left alone as long as it has a consumer and its oldest message is not old enough.
+/// An expiry request is rejected if the backlog has fewer entries than this, has a consumer, and has no message that is
+/// old enough.
 const SMALL_BACKLOG: u64 = 1000;
 
 impl Topic {
-    /// Now and then: what is older than the time to live counts as acknowledged.
+    /// Periodically acknowledges the messages that are older than the TTL.
     pub(super) fn expire_by_age(&mut self, turn: &mut Turn<'_>) {
         let config = &turn.env.config;
         let interval_ms = config.message_expiry_check_interval.as_millis() as u64;
@@ -26,17 +27,18 @@ impl Topic {
         if !matches!(self.state, State::Open) {
             return;
         }
-        // A reader has no backlog that somebody should have read: it is where it has come to, and sees all that is stored.
+        // The TTL does not apply to readers: they have no backlog to consume and see everything that is stored.
         let durable = self.consuming.subscriptions.iter().filter(|(_, subscription)| subscription.durable);
         let names: Vec<Arc<str>> = durable.map(|(name, _)| name.clone()).collect();
         for name in names {
-            // Nobody waits: that there was nothing to expire is no news.
+            // The result is ignored, because having nothing to expire is normal.
             let (reply, _) = tokio::sync::oneshot::channel();
             self.expire(&name, Expiry::OlderThan(age), reply, turn);
         }
     }
 
-    /// `AlreadyExists` (the original's 409): there is nothing to expire, or it is being done.
+    /// Expires messages. Fails with `AlreadyExists` (HTTP 409 in Pulsar) if there is nothing to expire or an expiry is
+    /// in progress.
     pub(super) fn expire(&mut self, name: &Arc<str>, expiry: Expiry, reply: Reply<()>, turn: &mut Turn<'_>) {
         let (backlog, after) = {
             let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
@@ -51,7 +53,7 @@ impl Topic {
         match expiry {
             Expiry::OlderThan(age) => {
                 subscription.expiring = true;
-                // No age at all expires nothing.
+                // An age of zero expires nothing.
                 let before_ms = match age.as_millis() as u64 {
                     0 => 0,
                     age_ms => turn.now.unix_ms.saturating_sub(age_ms),

@@ -1,8 +1,9 @@
-//! What reads a topic's log for the topic itself.
+//! Followers: components that read a topic's log on behalf of the topic itself (deduplication, compaction and the
+//! transaction buffer).
 //!
-//! A follower reads the log from where it has to ([`Along`]). Most have a cursor of the system, which keeps what they have not seen
-//! from being trimmed and remembers for them what they know ([`SystemCursor`]). What it does with that is its own: each has a file below
-//! and a field in [`Followers`], and its answers find it by its [`Owner`].
+//! A follower reads the log from the position it needs ([`LogReader`]). Most have a [`SystemCursor`], which keeps
+//! unread entries from being trimmed and stores the follower's state. Each follower has a submodule and a field in
+//! [`Followers`], and its results are routed to it by its [`TokenOwner`].
 
 pub(super) mod compaction;
 pub(super) mod deduplication;
@@ -25,27 +26,27 @@ use super::owners::{Owner, Tokens};
 
 #[derive(Default)]
 pub(super) struct Followers {
-    /// `None`: whatever comes is stored.
+    /// `None` if deduplication is off.
     pub deduplication: Option<Box<Deduplication>>,
     pub compaction: OnDemand<Compaction>,
-    /// `None`: nobody has come upon any since the topic was opened.
+    /// `None` until a transaction is encountered after the topic is opened.
     pub transactions: Option<Box<Transactions>>,
-    /// When the search for open transactions began and ended, in Unix milliseconds; 0: not yet.
+    /// When recovery of the open transactions began and ended, in Unix milliseconds; 0 means not yet.
     pub recovered_ms: (u64, u64),
-    /// Of the coordinators of this broker, as last told.
+    /// The oldest live transaction of each of this broker's coordinators, as last reported.
     pub oldest_transactions: Option<Arc<[TxnId]>>,
 }
 
-/// Names that only the broker itself may use for cursors.
+/// Whether only the broker itself may use this cursor name.
 pub(super) fn is_reserved(cursor: &str) -> bool {
     cursor == deduplication::CURSOR || cursor == compaction::CURSOR || cursor.starts_with("pulsar.repl")
 }
 
-/// A durable cursor of the system. It is told to do one thing at a time.
+/// A durable cursor that belongs to a follower. It has at most one operation in flight.
 pub(super) struct SystemCursor {
     name: &'static str,
     owner: Owner,
-    /// What the managed ledger does for it at the moment.
+    /// The token of the operation in flight.
     token: Option<u64>,
 }
 
@@ -58,12 +59,12 @@ impl SystemCursor {
         self.token.is_some()
     }
 
-    /// Whether that is the answer to what it was last told.
+    /// Whether `token` is that of the operation in flight. If so, the operation is marked as finished.
     pub(super) fn is_done(&mut self, token: u64) -> bool {
         self.token.take_if(|awaited| *awaited == token).is_some()
     }
 
-    /// The answer to what it was told last is no news any more.
+    /// Ignores the result of the operation in flight.
     pub(super) fn forget(&mut self) {
         self.token = None;
     }
@@ -72,7 +73,7 @@ impl SystemCursor {
         *self.token.insert(tokens.next(self.owner))
     }
 
-    /// [`managed_ledger::Effect::CursorCreated`] answers.
+    /// Creates the cursor. The result arrives as [`managed_ledger::Effect::CursorCreated`].
     pub(super) fn create(
         &mut self,
         initial: InitialPosition,
@@ -90,13 +91,14 @@ impl SystemCursor {
         log.create_cursor(turn.now, new, self.begin(tokens), turn.effects);
     }
 
-    /// [`managed_ledger::Effect::CursorDeleted`] answers.
+    /// Deletes the cursor. The result arrives as [`managed_ledger::Effect::CursorDeleted`].
     pub(super) fn delete(&mut self, id: CursorId, log: &mut TopicLog, tokens: &mut Tokens, turn: &mut Turn<'_>) {
         log.delete_cursor(id, self.begin(tokens), turn.effects);
     }
 
-    /// Writes what the follower wants to find again; [`managed_ledger::Effect::AckDone`] answers. The cursor must not move
-    /// before: entries that only the log tells of would be trimmed.
+    /// Stores the follower's state in the cursor's properties. The result arrives as
+    /// [`managed_ledger::Effect::AckDone`]. The cursor must not move before then, or entries that the stored state does
+    /// not cover could be trimmed.
     pub(super) fn write(
         &mut self,
         id: CursorId,
@@ -109,18 +111,18 @@ impl SystemCursor {
     }
 }
 
-/// Reads a log in portions, from one entry up to the end there is.
+/// Reads a log in batches, from a position to its current end.
 #[derive(Debug)]
 pub(super) struct Along {
-    /// The managed ledger's number for it.
+    /// The reader id in the managed ledger.
     reader: u64,
     from: Position,
 }
 
-/// What [`Along::next`] has.
+/// The result of [`LogReader::next`].
 pub(super) enum Portion {
     Entries(Vec<Entry>),
-    /// They come with [`managed_ledger::Effect::EntriesRead`], for [`Along::arrived`].
+    /// The entries will arrive as [`managed_ledger::Effect::EntriesRead`]; pass them to [`LogReader::on_read`].
     Later,
     End,
 }
@@ -144,10 +146,11 @@ impl Along {
         }
     }
 
-    /// What was read, if this waits for it; nothing where entries are lost and readers go on behind them.
+    /// Handles the result of a pending read. Returns `None` if it belongs to another reader, and no entries if lost
+    /// entries are skipped.
     ///
     /// # Errors
-    /// They cannot be read. This has ended.
+    /// The entries cannot be read. The reader has then ended.
     pub(super) fn arrived(
         &mut self,
         reader: u64,
@@ -180,7 +183,7 @@ impl Along {
         }
     }
 
-    /// Nothing more is read.
+    /// Releases the reader.
     pub(super) fn end(&self, log: &mut TopicLog) {
         log.forget_reader(self.reader);
     }

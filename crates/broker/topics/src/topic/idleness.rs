@@ -1,4 +1,4 @@
-//! Topics that nobody uses: deleted where the settings say so, or closed so that they take no memory.
+//! Unused topics: deletes them if the policies say so, or closes them to free memory.
 
 use std::time::Duration;
 
@@ -11,34 +11,34 @@ use tokio::sync::oneshot;
 use super::{State, Topic, Turn};
 use crate::mailbox::CompactionStatus;
 
-/// Since when, by the monotonic clock; `None`: not at all.
+/// Since when a topic has been unused and inactive, in monotonic milliseconds; `None` if it is not.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Idleness {
     unused_since_ms: Option<u64>,
     inactive_since_ms: Option<u64>,
 }
 
-/// For how many more ticks a topic counts as one in which something happens.
+/// The number of further ticks for which a topic counts as active.
 #[derive(Default)]
 pub(crate) struct Liveliness(u8);
 
 impl Liveliness {
-    /// Longer than what follows from an event takes: a lazy write of a cursor, the wait for the last receipts.
+    /// Long enough for the follow-up work of an event: a lazy cursor write, or the wait for the last receipts.
     const TICKS: u8 = 4;
 
-    /// Something happens. True: it was quiet.
+    /// Records activity. Returns true if the topic was idle.
     pub(crate) fn stir(&mut self) -> bool {
         std::mem::replace(&mut self.0, Self::TICKS) == 0
     }
 
-    /// A tick has passed. True: it is lively still.
+    /// Records a tick. Returns true if the topic is still active.
     pub(crate) fn fade(&mut self) -> bool {
         self.0 = self.0.saturating_sub(1);
         self.0 > 0
     }
 }
 
-/// A topic that is being deleted because nobody uses it; what else there is of it goes afterwards.
+/// A topic that is being deleted for inactivity. The receiver removes the topic's other data afterwards.
 pub struct Retired {
     pub topic: TopicName,
     pub deleted: oneshot::Receiver<Result<(), BrokerError>>,
@@ -58,7 +58,7 @@ impl Topic {
         };
     }
 
-    /// `None`: the topic stays.
+    /// The topic's policy for deletion when inactive; `None` if it is never deleted for that.
     fn inactivity(&self, turn: &Turn<'_>) -> Option<InactiveTopics> {
         let broker = turn.env.config.inactive_topics?;
         let policy = self.policies.inactive_topics;
@@ -72,7 +72,7 @@ impl Topic {
         })
     }
 
-    /// Nobody is connected, and nothing is under way.
+    /// Whether no client is connected and no operation is in flight.
     fn is_unused(&self) -> bool {
         matches!(self.state, State::Open)
             && self.publishing.producers.is_empty()
@@ -87,10 +87,10 @@ impl Topic {
             && self.compaction_status() != CompactionStatus::Running
     }
 
-    /// Nobody will come back for what is stored.
+    /// Whether no subscription needs the stored messages, by the criterion of `mode`.
     fn is_without_readers(&self, mode: InactiveMode) -> bool {
         if self.compaction_cursor().is_some() {
-            // It is a table, whose readers acknowledge nothing.
+            // A compacted topic is used as a table, whose readers acknowledge nothing.
             return false;
         }
         match mode {
@@ -103,19 +103,19 @@ impl Topic {
         }
     }
 
-    /// Since when nobody has been using it, by the monotonic clock.
+    /// Since when the topic has been unused, in monotonic milliseconds.
     pub(crate) fn unused_since_ms(&self) -> Option<u64> {
         self.upkeep.idleness.unused_since_ms
     }
 
     pub(crate) fn close_if_unused(&mut self, turn: &mut Turn<'_>) {
         if self.is_unused() {
-            // Nobody waits for it.
+            // The result is ignored.
             self.close(oneshot::channel().0, turn);
         }
     }
 
-    /// Gives back the room of queues: nothing has happened for a while.
+    /// Releases the spare capacity of an idle topic's queues.
     pub(crate) fn shrink(&mut self) {
         self.publishing.shrink();
         self.waiting.shrink();
@@ -132,7 +132,7 @@ impl Topic {
     /// Deletes the topic if it has been inactive for long enough and nothing of it has to be retained.
     pub(crate) fn delete_if_inactive(&mut self, turn: &mut Turn<'_>) {
         let Some(policy) = self.inactivity(turn) else { return };
-        // Somebody may have come since the last second.
+        // A client may have connected since the last tick.
         if is_system(&self.name) || !self.is_unused() || !self.is_without_readers(policy.mode) {
             return;
         }
@@ -148,12 +148,12 @@ impl Topic {
         if retained || inactive_ms < policy.after.as_millis() {
             return;
         }
-        // When so many are being deleted already, this one has time until the next look.
+        // If too many deletions are in progress, this topic waits for the next check.
         let Ok(place) = turn.env.retired.try_reserve() else { return };
-        tracing::info!(topic = %self.name, "nobody uses the topic: deleting it");
+        tracing::info!(topic = %self.name, "deleting the inactive topic");
         let (reply, deleted) = oneshot::channel();
         place.send(Retired { topic: self.name.clone(), deleted });
-        // Nobody waits for that.
+        // The result of the close is ignored.
         let (closed, _) = oneshot::channel();
         self.delete = Some(reply);
         self.close(closed, turn);

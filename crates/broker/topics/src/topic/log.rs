@@ -1,7 +1,7 @@
-//! Where a topic's entries go: into a managed ledger, or only past those who can take them at once.
+//! A topic's log: a managed ledger, or for a non-persistent topic a buffer that lasts for one loop iteration.
 //!
-//! The one place that knows both. A topic speaks to [`TopicLog`] in the words of a managed ledger; what only a durable log
-//! can do is reached by [`TopicLog::managed`].
+//! This is the only module that knows both. [`TopicLog`] has the interface of a managed ledger; operations that need a
+//! durable log are reached through [`TopicLog::managed`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,27 +18,27 @@ pub(crate) enum TopicLog {
     Passing(Box<Passing>),
 }
 
-/// The log of a non-persistent topic: what came in the present turn of the shard, and nothing else.
+/// The log of a non-persistent topic. It holds only the entries of the shard's current loop iteration.
 ///
-/// Positions in here only order the entries; to clients every message of such a topic has the id 0:0.
+/// Its positions only order the entries; clients see the id 0:0 for every message.
 #[derive(Default)]
 pub(crate) struct Passing {
     entries: Vec<Entry>,
-    /// In `entries`.
+    /// The number of messages in `entries`.
     messages: u64,
-    /// Entry number of the first of `entries`.
+    /// The entry id of the first of `entries`.
     first: i64,
     last_cursor: u64,
 }
 
-/// What every message of a non-persistent topic is called.
+/// The message id of every message on a non-persistent topic.
 const PASSING_ID: Position = Position::new(0, 0);
 
-/// Room for so many entries is kept between turns.
+/// The capacity, in entries, that is kept between loop iterations.
 const KEPT_ENTRIES: usize = 1024;
 
 impl Passing {
-    /// Messages that came in this turn.
+    /// The number of messages published in this loop iteration.
     pub(super) fn messages(&self) -> u64 {
         self.messages
     }
@@ -47,11 +47,11 @@ impl Passing {
         Position::new(0, self.first + self.entries.len() as i64)
     }
 
-    /// The turn is over: what was not taken is gone.
+    /// Drops the entries at the end of the loop iteration, whether or not they were delivered.
     pub(super) fn let_go(&mut self) {
         self.first += self.entries.len() as i64;
         self.entries.clear();
-        // A burst is not kept for ever.
+        // Release the capacity left by a burst.
         self.entries.shrink_to(KEPT_ENTRIES);
         self.messages = 0;
     }
@@ -75,7 +75,7 @@ impl Passing {
 }
 
 impl TopicLog {
-    /// What consumers are told instead of the positions of entries.
+    /// The message id that consumers see instead of an entry's position, if any.
     pub(super) fn shown_as(&self) -> Option<Position> {
         match self {
             TopicLog::Managed(_) => None,
@@ -83,7 +83,7 @@ impl TopicLog {
         }
     }
 
-    /// The durable log, if it is one.
+    /// The managed ledger, or `None` for a non-persistent topic.
     pub(super) fn managed(&self) -> Option<&ManagedLedger> {
         match self {
             TopicLog::Managed(ledger) => Some(ledger),
@@ -112,7 +112,7 @@ impl TopicLog {
         }
     }
 
-    /// Decides the entry's consumer on a Key_Shared subscription.
+    /// The key hash that decides the entry's consumer on a Key_Shared subscription.
     pub(super) fn key_hash(&mut self, entry: &Entry) -> u32 {
         match self {
             TopicLog::Managed(ledger) => ledger.key_hash(entry),
@@ -126,7 +126,7 @@ impl TopicLog {
         }
     }
 
-    /// A passing log has no events: it asks nobody for anything.
+    /// A non-persistent log starts no tasks, so it gets no events.
     pub(super) fn on_event(&mut self, now: Now, event: Event, out: &mut Effects) {
         if let TopicLog::Managed(ledger) = self {
             ledger.on_event(now, event, out);
@@ -174,7 +174,7 @@ impl TopicLog {
         self.managed().map_or(Position::EARLIEST, ManagedLedger::last_confirmed)
     }
 
-    // ---- cursors: a passing log has none, but names are given out for them
+    // ---- Cursors: a non-persistent log has none, but hands out ids for them.
 
     pub(super) fn create_cursor(&mut self, now: Now, new: NewCursor, token: u64, out: &mut Effects) {
         match self {
@@ -216,7 +216,7 @@ impl TopicLog {
         }
     }
 
-    /// What a passing log is told is confirmed at once and forgotten.
+    /// Acknowledges entries. A non-persistent log confirms immediately and records nothing.
     pub(super) fn ack(&mut self, now: Now, id: CursorId, ack: &Ack, token: Option<u64>, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.ack(now, id, ack, token, out),
@@ -231,7 +231,7 @@ impl TopicLog {
         }
     }
 
-    /// As [`ManagedLedger::skip_lost`]; a passing log loses what nobody takes.
+    /// See [`ManagedLedger::skip_lost`]. A non-persistent log has nothing to skip.
     pub(super) fn skip_lost(
         &mut self,
         now: Now,
@@ -243,7 +243,7 @@ impl TopicLog {
         self.managed_mut().and_then(|ledger| ledger.skip_lost(now, id, from, error, out))
     }
 
-    /// Whether readers go on behind what this error says is lost.
+    /// Whether `error` reports lost entries and readers are configured to skip them.
     pub(super) fn passes_over(&self, error: &ReadError) -> bool {
         error.lost().is_some() && self.managed().is_some_and(|ledger| ledger.config().skips_lost_entries)
     }
@@ -297,7 +297,7 @@ impl TopicLog {
         }
     }
 
-    // ---- looking back and ending: where nothing is kept, there is nothing to find, and it does not end
+    // ---- Searching and termination: a non-persistent log has nothing to find and cannot be terminated.
 
     pub(super) fn contains(&self, position: Position) -> bool {
         self.managed().is_some_and(|ledger| ledger.contains(position))
@@ -351,7 +351,7 @@ impl TopicLog {
         self.managed().and_then(|ledger| ledger.property(key))
     }
 
-    /// As [`ManagedLedger::change_properties`]; a passing log has nowhere to keep them, and says yes.
+    /// See [`ManagedLedger::change_properties`]. A non-persistent log reports success and stores nothing.
     #[must_use]
     pub(super) fn change_properties(
         &mut self,

@@ -1,6 +1,7 @@
-//! What somebody wants to know of stored entries: the last message, one entry, where a time begins, what a backlog holds.
+//! Read-only queries on stored entries: the last message id, a single entry, the position for a publish time, and the
+//! contents of a backlog.
 //!
-//! Consumers see nothing of it; nothing moves.
+//! They do not affect consumers and move no cursor.
 
 use std::sync::Arc;
 
@@ -16,9 +17,9 @@ use super::{Topic, Turn, shown};
 use crate::consuming::LastMessageId;
 use crate::mailbox::{EntryChoice, Reply, Unacked};
 
-/// An entry is being read for somebody.
+/// The purpose of a read that is not for dispatch.
 pub(super) enum Look {
-    /// To see how many messages the last entry has. The subscription whose consumer asks, if one does.
+    /// Reads the last entry to count its messages. `subscription` is set if a consumer is asking.
     LastMessage {
         subscription: Option<Arc<str>>,
         reply: Reply<LastMessageId>,
@@ -26,20 +27,20 @@ pub(super) enum Look {
     Entry {
         reply: Reply<Option<Entry>>,
     },
-    /// The first one of the backlog, for its age.
+    /// Reads the first entry of the backlog to find its age.
     First(FirstLook),
-    /// This one and some behind it, as far as the cursor has not acknowledged them.
+    /// Reads a range of entries and returns those that the cursor has not acknowledged.
     Unacked {
         cursor: CursorId,
         reply: Reply<Vec<Unacked>>,
     },
 }
 
-/// A part of a backlog that somebody asks for.
+/// The size limit of one read of a backlog.
 const BACKLOG_PART: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
 
 impl Topic {
-    /// The last message that consumers get (markers of servers are none).
+    /// Replies with the id of the last message that consumers can receive. Broker markers do not count.
     pub(super) fn last_message_id(
         &mut self,
         subscription: Option<Arc<str>>,
@@ -52,7 +53,8 @@ impl Topic {
         self.last_message_through(self.last_possible_message(), subscription, reply, turn);
     }
 
-    /// Goes back from `last` to a message that consumers get. In a loop: any number of entries may be aborted.
+    /// Searches backwards from `last` for a message that consumers can receive. It loops instead of recursing because
+    /// any number of entries may be aborted.
     fn last_message_through(
         &mut self,
         mut last: Position,
@@ -88,7 +90,7 @@ impl Topic {
             facts if facts.is_transactional => {
                 let is_known = self.followers.transactions.as_ref().is_some_and(|known| known.reaches(entry.position));
                 if !is_known {
-                    // Each step back has everything behind it read again, so the steps are long.
+                    // Each step back rescans everything after it, so step back a whole ledger.
                     self.know_transactions_from(Position::new(entry.position.ledger.0, 0));
                 }
                 fate(&mut self.followers.transactions, &self.ledger, entry)
@@ -117,7 +119,7 @@ impl Topic {
         self.look(position.unwrap_or(Position::LATEST), Look::Entry { reply }, turn);
     }
 
-    /// The next entries at or behind `from` that the subscription has not acknowledged; none at the end.
+    /// Replies with the next unacknowledged entries at or after `from`; empty at the end of the topic.
     pub(super) fn unacked(&mut self, name: &str, from: Position, reply: Reply<Vec<Unacked>>, turn: &mut Turn<'_>) {
         let Some(cursor) = self.consuming.subscriptions.get(name).map(|subscription| subscription.cursor) else {
             return;
@@ -145,7 +147,7 @@ impl Topic {
         }
     }
 
-    /// The answer to a read that had to wait.
+    /// Handles the result of a peek's asynchronous read.
     pub(super) fn looked(
         &mut self,
         reader: u64,
@@ -161,10 +163,10 @@ impl Topic {
                 let is_passed_over = self.ledger.passes_over(&error);
                 let error = read_error(&error);
                 match look {
-                    // Nobody will get it.
+                    // The entry is lost and no consumer will receive it.
                     Look::LastMessage { .. } if is_passed_over => self.look(self.ledger.preceding(from), look, turn),
                     Look::First(look) => {
-                        tracing::warn!(topic = %self.name, %error, "cannot tell the age of the backlog");
+                        tracing::warn!(topic = %self.name, %error, "cannot read the first message of the backlog to determine its age");
                         self.first_message_read(look, None, turn);
                     }
                     Look::LastMessage { reply, .. } => drop(reply.send(Err(error))),
@@ -192,7 +194,7 @@ impl Topic {
                     entry,
                 };
                 match (unacked.map(with_bits).collect::<Vec<_>>(), behind) {
-                    // Acknowledged while they were read: that is not the end.
+                    // All were acknowledged during the read. An empty reply would signal the end, so read on.
                     (none, Some(behind)) if none.is_empty() => {
                         self.look(self.ledger.next_unacked(cursor, behind), Look::Unacked { cursor, reply }, turn);
                     }
@@ -208,7 +210,8 @@ impl Topic {
                             let before = self.ledger.preceding(entry.position);
                             return self.last_message_through(before, subscription, reply, turn);
                         }
-                        // The search begins anew, before whatever is open when the log has been read.
+                        // Restart the search once the log has been scanned, before the first transaction that is open
+                        // then.
                         Fate::Open | Fate::Unknown => {
                             let asking = Asking::LastMessage { subscription, reply };
                             return self.wait_for_transactions(asking, entry.position, turn);
@@ -232,13 +235,14 @@ impl Topic {
         }
     }
 
-    /// The first entry published at that time or later; where the next one will lie, if there is none.
+    /// Replies with the position of the first entry published at or after `at_ms`, or with the next position to be
+    /// written if there is none.
     pub(super) fn find_published(&mut self, at_ms: u64, reply: Reply<Position>, turn: &mut Turn<'_>) {
         let token = self.token(Waiting::Find(Find::Position { reply }));
         self.ledger.find_published(at_ms, Position::EARLIEST, token, turn.effects);
     }
 
-    /// What the first `max_entries` of the backlog hold.
+    /// Scans up to `max_entries` entries of the subscription's backlog, starting at `from`.
     pub(super) fn scan(
         &mut self,
         name: &Arc<str>,
@@ -269,7 +273,7 @@ impl Topic {
                 drop(reply.send(result.map(first).map_err(|error| read_error(&error))));
             }
             Find::Seek { name, reply } => match result {
-                // In front of everything, if nothing is earlier.
+                // If no entry is earlier, seek to the start of the topic.
                 Ok(last) => self.reset(&name, last.map_or(Position::EARLIEST, Position::next_entry), None, reply, turn),
                 Err(error) => drop(reply.send(Err(read_error(&error)))),
             },
@@ -279,7 +283,7 @@ impl Topic {
     }
 }
 
-/// Whom a search by publish time serves.
+/// The purpose of a search by publish time.
 pub(super) enum Find {
     Position {
         reply: Reply<Position>,
@@ -288,7 +292,7 @@ pub(super) enum Find {
         name: Arc<str>,
         reply: Reply<()>,
     },
-    /// A consumer that wants to begin at a time.
+    /// A consumer that asked to start at a time in the past.
     Join {
         request: Box<crate::consuming::NewConsumer>,
         reply: Reply<crate::consuming::ConsumerHandle>,
@@ -303,7 +307,7 @@ pub(super) fn read_error(error: &ReadError) -> BrokerError {
     BrokerError::new(BrokerErrorKind::Metadata, Chain(error).to_string())
 }
 
-/// There is no such subscription.
+/// The error for a subscription that does not exist.
 pub(super) fn no_subscription(name: &str, topic: &str) -> BrokerError {
     BrokerError::new(BrokerErrorKind::SubscriptionNotFound, format!("Subscription {name} not found for topic {topic}"))
 }

@@ -1,7 +1,8 @@
-//! A topic: its managed ledger, producers and subscriptions. A core: it is fed by its shard and performs nothing.
+//! A topic: its managed ledger, producers and subscriptions. It is a state machine that its shard drives, and performs
+//! no I/O.
 //!
-//! Everything that must stay ordered goes through the managed ledger: receipts are sent in the order of its
-//! confirmations, and an acknowledgement's answer when it says that the acknowledgement is durable.
+//! Everything that must stay ordered goes through the managed ledger: send receipts follow the order of its
+//! confirmations, and an acknowledgement is answered when the managed ledger reports it as durable.
 
 mod backlog_quota;
 mod consumers;
@@ -67,21 +68,21 @@ pub(crate) use self::stats::{DropRate, log_stats};
 pub use self::storing::{PUBLISH_US, PublishCounts, PublishLatencies, ReadRate, Spread, StorageMetrics};
 pub(crate) use self::unused_subscriptions::Use;
 
-/// How long producers of a topic that closes wait for the answers to what they have sent. A commit takes milliseconds;
-/// what takes so long hangs on bookies that cannot be reached, and by then another broker may have the topic.
+/// How long a closing topic waits for its pending publishes to be answered. A commit takes milliseconds, so a write
+/// that takes this long is stuck on unreachable bookies, and by then another broker may own the topic.
 const DRAIN_MS: u64 = 2000;
 
-/// A quiet topic among many hears that time passes at least once in so many seconds.
+/// The maximum number of seconds between two ticks of an idle topic in a shard with many topics.
 pub(crate) const MAX_TICKS_APART: usize = 16;
 
-/// What a topic may use during a shard's turn.
+/// The parts of its shard that a topic may use during one loop iteration.
 pub(crate) struct Turn<'a> {
     pub now: Now,
-    /// For the shard to perform, in order.
+    /// Effects for the shard to perform, in order.
     pub effects: &'a mut Effects,
     pub out: &'a mut Outboxes,
     pub env: &'a Env,
-    /// For the shard to have done at the side.
+    /// Tasks for the shard to run in the background.
     pub chores: &'a mut Vec<Chore>,
     /// The next key of a producer or consumer, unique in the shard.
     pub next_key: &'a mut u64,
@@ -94,69 +95,70 @@ impl Turn<'_> {
     }
 }
 
-/// What all topics of a shard share.
+/// The settings and services that all topics of a shard share.
 pub struct Env {
     pub config: BrokerConfig,
     pub mailbox: Arc<Mailbox>,
     pub producer_names: Arc<ProducerNames>,
     pub outbound: Arc<OutboundBudget>,
-    /// Of all topics of the broker together.
+    /// The rate limits shared by all topics of the broker.
     pub limits: SharedLimits,
-    /// Which of the broker's shards this is.
+    /// The index of this shard in the broker.
     pub shard: usize,
-    /// Topics that are deleted because nobody uses them.
+    /// Receives the topics that are deleted for inactivity.
     pub retired: mpsc::Sender<Retired>,
     pub publishes: PublishLatencies,
 }
 
+/// An open topic.
 pub(crate) struct Topic {
     pub key: u64,
     pub name: TopicName,
-    /// The term of ownership it was opened in.
+    /// The ownership term in which the topic was opened.
     pub term: u64,
     policies: Arc<Effective>,
-    /// Limits that it shares with the topics of its resource group.
+    /// The rate limits shared with the other topics of the resource group.
     group: SharedLimits,
-    /// Index parsed from the name, or -1.
+    /// The partition index parsed from the name, or -1.
     partition: i32,
     ledger: TopicLog,
     state: State,
-    /// Something may be ready to be sent: the shard calls [`Topic::dispatch`] at the end of its turn.
+    /// Something may be ready to send, so the shard calls [`Topic::dispatch`] at the end of its loop iteration.
     pub dirty: bool,
-    /// The shard has it on its list for that.
+    /// The topic is already in the shard's list of topics to dispatch.
     pub listed: bool,
-    /// When [`Topic::time_came`] is to be called, by the monotonic clock; the shard takes it and sees to it.
+    /// A request for a call of [`Topic::on_timer`] at this monotonic time. The shard takes it and starts a timer.
     pub call_at_ms: Option<u64>,
-    /// The earliest call that was asked for and has not come.
+    /// The earliest requested timer that has not fired yet.
     called_at_ms: Option<u64>,
-    /// The shard has it on its list of those whose caches hold something.
+    /// The topic is in the shard's list of topics with cached entries.
     pub caching: bool,
     pub liveliness: Liveliness,
-    /// It is about to be closed, and to be served again at once.
+    /// Set if the topic is about to be closed for a move.
     moving: Option<MoveEnd>,
-    /// To be deleted when it is closed.
+    /// Set if the topic is to be deleted once it is closed.
     pub delete: Option<Reply<()>>,
-    /// The shard takes them and lets them run.
+    /// Pending-ack log tasks for the shard to spawn.
     pub new_ack_logs: OnDemand<Vec<AckLog>>,
 
     publishing: Publishing,
     consuming: Consuming,
     followers: Followers,
-    /// What the managed ledger has been asked for, by token, and what happens when it answers.
+    /// The operations in flight in the managed ledger, by token.
     waiting: OnDemand<FxHashMap<u64, Waiting>>,
-    /// Entries being read for somebody, by reader.
+    /// The peeks whose read is in flight, by reader id.
     looks: OnDemand<FxHashMap<u64, Look>>,
     property_changes: OnDemand<VecDeque<PendingChanges>>,
-    /// It is being terminated, or is.
+    /// Termination of the topic has begun or completed.
     terminating: bool,
     tokens: Tokens,
     upkeep: Upkeep,
     measures: Measures,
-    /// `None`: nothing limits it.
+    /// `None` if no rate limit applies.
     throttling: Option<Box<Throttling>>,
 }
 
-/// What is looked at now and then.
+/// The state of the topic's periodic checks.
 struct Upkeep {
     idleness: Idleness,
     quota: QuotaChecking,
@@ -166,14 +168,14 @@ struct Upkeep {
 
 enum State {
     Open,
-    /// A write failed: the producers are closed as soon as their publishes are answered, and new ones are refused until
-    /// writes are possible again, so that what is sent again comes in order. The cause is for those who are refused.
+    /// A write failed. Producers are closed as soon as their publishes are answered, and new ones are rejected with
+    /// this cause until writes are possible again, so that resent messages arrive in order.
     Interrupted(Box<BookieError>),
-    /// The backlog is over its quota: the producers are closed as soon as their publishes are answered, so that nothing is
-    /// stored twice. New ones are refused while it is so.
+    /// The backlog exceeds its quota. Producers are closed as soon as their publishes are answered, so that nothing is
+    /// stored twice. New producers are rejected while the quota is exceeded.
     SendingProducersAway,
-    /// Consumers are gone; the managed ledger is closed when the last publish and the last acknowledgement are answered.
-    /// Producers go then, or at `until_ms`.
+    /// The topic is closing and its consumers are disconnected. The managed ledger is closed once the last publish and
+    /// the last acknowledgement are answered. Producers are disconnected then, or at `until_ms`.
     Draining {
         replies: Vec<Reply<()>>,
         until_ms: u64,
@@ -193,7 +195,7 @@ impl Topic {
         turn: &mut Turn<'_>,
     ) -> Self {
         let partition = name.partition_index().and_then(|index| i32::try_from(index).ok()).unwrap_or(-1);
-        // One that cannot be read was not written by a broker: the next one begins anew.
+        // An epoch that does not parse was not written by a broker, so numbering restarts.
         let epoch = ledger.property(publishing::EPOCH_PROPERTY).and_then(|epoch| epoch.parse().ok());
         let mut topic = Self {
             key,
@@ -231,7 +233,7 @@ impl Topic {
             throttling: None,
         };
         for (cursor, name) in topic.ledger.cursors() {
-            // Cursors of the system (`pulsar.dedup`, `__compaction`, `pulsar.repl.…`) are no subscriptions.
+            // System cursors (`pulsar.dedup`, `__compaction`, `pulsar.repl.…`) are not subscriptions.
             if !is_reserved(&name) {
                 let properties = topic.ledger.cursor_properties(cursor);
                 topic.add_subscription(name.into(), cursor, true, properties, turn);
@@ -242,13 +244,13 @@ impl Topic {
         topic
     }
 
-    /// Ledgers beside the log that go with it.
+    /// The ledgers outside the managed ledger that must be deleted with the topic.
     pub(crate) fn other_ledgers(&self) -> Vec<LedgerId> {
         self.followers.compaction.ledgers()
     }
 
-    /// Puts policies in force, and the settings of the managed ledger that come with them. Producers and consumers that are
-    /// there stay, even if they would be refused now.
+    /// Applies policies and the managed ledger settings derived from them. Existing producers and consumers stay, even
+    /// if they would now be rejected.
     pub(crate) fn set_policies(
         &mut self,
         policies: Arc<Effective>,
@@ -262,7 +264,8 @@ impl Topic {
         self.take_over_settings(turn);
     }
 
-    /// What follows from the policies of the namespace and the settings of the broker.
+    /// Applies the current policies and broker settings to quotas, subscriptions, deduplication, compaction and rate
+    /// limits.
     pub(crate) fn take_over_settings(&mut self, turn: &mut Turn<'_>) {
         self.set_quotas(&turn.env.config);
         let limits = self.limits(turn);
@@ -275,7 +278,7 @@ impl Topic {
         self.set_rates(turn);
     }
 
-    /// Of what is stored, as this topic wrote it last; `None`: nothing is.
+    /// The version of the managed ledger's metadata as this topic last wrote it; `None` for a non-persistent topic.
     pub(crate) fn stored_version(&self) -> Option<i64> {
         self.ledger.managed().map(ManagedLedger::version)
     }
@@ -284,12 +287,12 @@ impl Topic {
         matches!(self.state, State::Closed)
     }
 
-    /// Nobody is connected, or waits for an answer.
+    /// Whether no producer or consumer is connected and no acknowledgement receipt is outstanding.
     pub(crate) fn is_deserted(&self) -> bool {
         self.publishing.producers.is_empty() && self.consuming.consumers.is_empty() && !owes_receipts(&self.waiting)
     }
 
-    /// Open enough for new producers and consumers.
+    /// Fails unless the topic accepts new producers and consumers.
     fn check_open(&self) -> Result<(), BrokerError> {
         let refuse = |why: String| {
             let message = format!("Topic {} is {why}", self.name);
@@ -302,7 +305,7 @@ impl Topic {
         }
     }
 
-    /// A request that needs the topic to be open.
+    /// Handles a request that needs the topic to be open.
     pub(crate) fn request(&mut self, request: TopicRequest, turn: &mut Turn<'_>) {
         if matches!(self.state, State::Draining { .. } | State::Closing(_) | State::Closed)
             && !matches!(request, TopicRequest::Close { .. })
@@ -371,14 +374,14 @@ impl Topic {
                     return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))));
                 }
                 self.delete = Some(reply);
-                // Whoever waits for the deletion does not wait for the close.
+                // The caller waits for the deletion, not for the close.
                 let (closed, _) = oneshot::channel();
                 self.close(closed, turn);
             }
         }
     }
 
-    /// One of the managed ledger's effects that is for the topic.
+    /// Handles an effect of the managed ledger that is addressed to the topic.
     pub(crate) fn on_effect(&mut self, effect: Effect, turn: &mut Turn<'_>) {
         match effect {
             Effect::Added { token, .. } if Owner::of(token) == Owner::Transactions => {
@@ -417,7 +420,7 @@ impl Topic {
             },
             Effect::NewEntries => self.dirty = true,
             Effect::WritesInterrupted { cause } => {
-                // The managed ledger has said what failed.
+                // The managed ledger has already logged the failure.
                 tracing::info!(topic = %self.name, error = %cause, "disconnecting producers until writes are possible again");
                 if matches!(self.state, State::Open | State::SendingProducersAway) {
                     self.state = State::Interrupted(Box::new(cause));
@@ -441,7 +444,7 @@ impl Topic {
             Effect::Terminated { token, result } => self.terminated(token, result, turn),
             Effect::Closed { result, .. } => {
                 if let Err(error) = result {
-                    tracing::warn!(topic = %self.name, %error, "topic closed without its last state; it is recovered when it opens");
+                    tracing::warn!(topic = %self.name, %error, "topic closed without storing its final state; it is recovered when it is next opened");
                 }
                 self.finish_close(Ok(()));
             }
@@ -462,7 +465,7 @@ impl Topic {
         self.ledger.has_cached()
     }
 
-    /// Answers whether its cache still holds anything.
+    /// Evicts expired cache entries. Returns whether the cache still holds anything.
     pub(crate) fn expire_cache(&mut self) -> bool {
         self.caching = self.ledger.expire_cache();
         self.caching
@@ -490,7 +493,7 @@ impl Topic {
             && until_ms <= turn.now.monotonic_ms
         {
             self.disconnect_producers(turn);
-            // What is dropped is answered: nobody knows.
+            // A dropped `AckReceipt` tells the client that the outcome is unknown.
             self.waiting.retain(|_, waiting| !matches!(waiting, Waiting::Ack(_)));
             self.give_up_ack_logs();
             self.after_publish(turn);
@@ -498,27 +501,27 @@ impl Topic {
         self.ledger.tick(turn.now, turn.effects);
     }
 
-    /// Asks for a call at that time, unless one comes before.
+    /// Requests a timer for `due_ms`, unless an earlier one is pending.
     fn call_at(&mut self, due_ms: Option<u64>) {
         if let Some(due_ms) = due_ms.filter(|due_ms| self.called_at_ms.is_none_or(|earlier| *due_ms < earlier)) {
             (self.call_at_ms, self.called_at_ms) = (Some(due_ms), Some(due_ms));
         }
     }
 
-    /// Asks for a call when the next message is due.
+    /// Requests a timer for the next delayed message.
     fn call_for_delayed(&mut self, turn: &Turn<'_>) {
         let next = self.consuming.subscriptions.values().filter_map(|one| one.delayed_due_ms()).min();
         let wait_ms = next.map(|due_ms| due_ms.saturating_sub(turn.now.unix_ms));
-        // Calls cannot be taken back, and would pile up. Until it is near, each tick leads here again.
+        // Timers cannot be cancelled and would pile up. Until the time is near, each tick leads here again.
         let near_ms = wait_ms.filter(|wait_ms| *wait_ms <= 2000 * MAX_TICKS_APART as u64);
         self.call_at(near_ms.map(|wait_ms| turn.now.monotonic_ms + wait_ms));
     }
 
-    /// Does what was put off until now.
+    /// Does the work that was waiting for a timer.
     pub(crate) fn time_came(&mut self, turn: &mut Turn<'_>) {
         let now_ms = turn.now.monotonic_ms;
         self.called_at_ms = None;
-        // Whoever has rested may go on.
+        // Throttled subscriptions may be able to continue.
         self.dirty |= self.throttling.is_some();
         let mut next: Option<u64> = None;
         for subscription in self.consuming.subscriptions.values_mut() {
@@ -527,18 +530,18 @@ impl Topic {
             next = next.into_iter().chain(subscription.due_ms()).min();
         }
         self.call_at(next);
-        // A dispatch asks by itself, and mostly for an earlier time.
+        // A dispatch requests its own timer, usually for an earlier time.
         if !self.dirty {
             self.call_for_delayed(turn);
         }
     }
 
-    /// Neither closed nor about to be.
+    /// Whether the topic is neither closed nor closing.
     fn is_staying(&self) -> bool {
         matches!(self.state, State::Open | State::Interrupted(_) | State::SendingProducersAway)
     }
 
-    /// What waits for the last pending publish.
+    /// Continues the state transitions that wait for the last pending publish.
     fn after_publish(&mut self, turn: &mut Turn<'_>) {
         self.answer_late(turn);
         if !self.publishing.pending.is_empty()
@@ -566,10 +569,10 @@ impl Topic {
         }
     }
 
-    /// Disconnects everybody and closes the managed ledger. The topic is gone when the reply comes.
+    /// Disconnects all clients and closes the managed ledger. The reply is sent when the topic is closed.
     ///
-    /// Producers first hear what became of their publishes, unless that takes long: what is stored and not answered they
-    /// would send again.
+    /// Producers first get the outcome of their publishes, unless that takes too long; otherwise they would resend
+    /// messages that are stored but unanswered.
     pub(crate) fn close(&mut self, reply: Reply<()>, turn: &mut Turn<'_>) {
         match &mut self.state {
             State::Open | State::Interrupted(_) | State::SendingProducersAway => {
@@ -593,7 +596,7 @@ impl Topic {
         if let State::Draining { replies, .. } | State::Closing(replies) = state {
             replies.into_iter().for_each(|reply| drop(reply.send(result.clone())));
         }
-        // Whoever still waits for a cursor learns from the dropped reply that the topic is gone.
+        // Callers still waiting for a cursor operation learn from the dropped reply that the topic is closed.
         self.waiting.clear();
         self.followers.deduplication = None;
         self.followers.transactions = None;
@@ -629,19 +632,19 @@ impl Topic {
     }
 }
 
-/// Whether acknowledgements have to be answered.
+/// Whether any acknowledgement still awaits its receipt.
 fn owes_receipts(waiting: &FxHashMap<u64, Waiting>) -> bool {
     waiting.values().any(|waiting| matches!(waiting, Waiting::Ack(_)))
 }
 
-/// Marks the end of an operation for someone who may have gone.
+/// Signals completion to a caller that may have stopped waiting.
 fn answer(reply: Option<oneshot::Sender<()>>) {
     if let Some(reply) = reply {
         let _ = reply.send(());
     }
 }
 
-/// The position as the protocols show it: entry -1 of a ledger without entries is "nothing".
+/// The position as clients see it: entry -1 of an empty ledger becomes [`Position::EARLIEST`].
 fn shown(position: Position) -> Position {
     if position.entry.0 < 0 { Position::EARLIEST } else { position }
 }

@@ -1,15 +1,15 @@
-//! Who in a topic has asked the managed ledger for something, as the token says with which it asked.
+//! Tokens for managed ledger requests. Each token encodes which part of the topic made the request.
 
-/// What a token is given out for. Answers find their way by it.
+/// The part of a topic that a token belongs to. Results are routed by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
     /// A publish.
     Publishing,
-    /// What stands in [`super::Waiting`], and what nobody waits for.
+    /// Operations recorded as a [`super::PendingOperation`], and those whose result is ignored.
     Requests,
-    /// Entries for consumers.
+    /// Reads for consumers.
     Dispatch,
-    /// Entries that somebody wants to see.
+    /// Reads for peeks.
     Looks,
     Deduplication,
     Compaction,
@@ -26,7 +26,7 @@ const OWNERS: [Owner; 7] = [
     Owner::Transactions,
 ];
 
-/// The owner's number stands above the count.
+/// The low bits of a token are a counter; the bits above them hold the owner.
 const COUNT_BITS: u32 = 56;
 
 impl Owner {
@@ -35,7 +35,7 @@ impl Owner {
     }
 }
 
-/// Gives out tokens, and numbers of readers. Those of one owner rise.
+/// Generates tokens and reader ids. The tokens of one owner increase.
 #[derive(Default)]
 pub(super) struct Tokens {
     last: u64,

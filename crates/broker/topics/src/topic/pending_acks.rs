@@ -1,7 +1,8 @@
-//! Acknowledgements in transactions. [`PendingAcks`] decides, [`crate::ack_log`] keeps its records.
+//! Transactional acknowledgements. [`PendingAcks`] makes the decisions, and [`crate::ack_log`] stores its records.
 //!
-//! A commit goes in three steps, each durable before the next: the record of the end, the subscription's cursor, the log's cursor.
-//! Without the last one the commit would be applied again after a crash, also to a subscription that somebody has moved back since.
+//! A commit has three steps, each durable before the next: the end record, the subscription's cursor, and the
+//! pending-ack log's cursor. Without the last step the commit would be applied again after a crash, even to a
+//! subscription that has since been rewound.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,43 +24,44 @@ use crate::mailbox::Reply;
 use crate::outbound::AckReceipt;
 use crate::stats::{LogStats, MessageState, PendingAckStats};
 
-/// So many requests of one subscription may wait for its log; more are refused.
+/// Maximum number of requests of one subscription that wait for its log. Further requests are rejected.
 const MAX_UNDER_WAY: usize = 200_000;
 
-/// What the open transactions of one subscription may have acknowledged, by [`Acks::bytes`]: half a million messages.
+/// Memory limit for the pending acknowledgements of one subscription, measured by [`Acks::bytes`]. It allows about half
+/// a million messages.
 const MAX_BYTES: usize = 128 << 20;
 
-/// Of a subscription that takes part in transactions.
+/// The pending acknowledgements of a subscription that takes part in transactions.
 #[derive(Default)]
 pub(crate) struct Holds {
     core: PendingAcks,
     state: State,
-    /// Of acknowledgements that wait for the log to open.
+    /// The bytes of the acknowledgements that wait for the log to open.
     waiting_bytes: usize,
-    /// Of those that are held: the sum, and by transaction.
+    /// The bytes of all pending acknowledgements; `bytes` has them by transaction.
     held_bytes: usize,
     bytes: BTreeMap<TxnId, usize>,
-    /// A move of the subscription that waits until it is known what is held.
+    /// A cursor reset that waits until the pending acknowledgements are recovered.
     reset: Option<Reset>,
-    /// `None`: no task has the log.
+    /// The channel to the log's task; `None` if no task is running.
     log: Option<mpsc::UnboundedSender<(Now, Order)>>,
-    /// On their way to the log, in order.
+    /// The records being written to the log, in order.
     writing: VecDeque<Writing>,
-    /// Where those of each transaction lie, oldest first.
+    /// The log positions of each transaction's records, oldest first.
     records: BTreeMap<TxnId, Vec<Position>>,
     last_record: Option<Position>,
-    /// The end of a transaction that was kept only because it was the last record.
+    /// An end record that was kept only because it was the last record of the log.
     spared: Option<Position>,
-    /// `records` does not tell whose each entry is: some hold records of several transactions, or nobody knows whether they were
-    /// written. Until no transaction is left, the log is only cut at its beginning.
+    /// `records` cannot be used to drop single entries, because some hold records of several transactions or have an
+    /// unknown write outcome. Until no transaction is left, only a prefix of the log is dropped.
     is_entangled: bool,
-    /// They wait for the end of a transaction.
+    /// The requests that wait for a transaction to end.
     ending: BTreeMap<TxnId, Vec<Reply<()>>>,
     /// Commits in their last step, by token.
     forgetting: BTreeMap<u64, TxnId>,
-    /// They wait for the log to be deleted.
+    /// The requests that wait for the log to be deleted.
     deleting: Vec<Reply<()>>,
-    /// When the reading of the log began and ended, in Unix milliseconds.
+    /// When recovery of the log began and ended, in Unix milliseconds.
     recovered_ms: (u64, u64),
     committed: u64,
     aborted: u64,
@@ -69,11 +71,12 @@ pub(crate) struct Holds {
 enum State {
     #[default]
     NoLog,
-    /// Nothing is held, and these wait.
+    /// The log is being created. Nothing is pending yet, and these requests wait.
     Creating(Vec<Request>),
-    /// Nobody knows what is held, so nothing is sent; these wait.
+    /// The log is being recovered. Nothing is dispatched, because the pending acknowledgements are unknown; these
+    /// requests wait.
     Reading(Vec<Request>),
-    /// The same, and requests are refused.
+    /// Recovery failed. Nothing is dispatched, and requests are rejected.
     Unreadable(BrokerError),
     Open,
 }
@@ -83,7 +86,7 @@ enum Request {
     End { id: TxnId, outcome: Outcome, oldest: Option<u64>, reply: Reply<()> },
 }
 
-/// What [`Topic::reset`] is called with.
+/// The arguments of a deferred [`Topic::reset`].
 pub(super) struct Reset {
     pub(super) position: Position,
     pub(super) ack_set: Option<Box<[i64]>>,
@@ -92,22 +95,23 @@ pub(super) struct Reset {
 
 enum Writing {
     Ack(TxnId, Option<AckReceipt>),
-    /// The last record of an end has the outcome.
+    /// An end record. Only the last record of a transaction's end carries the outcome.
     End(TxnId, Option<Outcome>),
 }
 
-/// What consumers may get of an entry.
+/// The messages of an entry that may be dispatched.
 pub(super) enum Free {
     All,
     /// The messages whose bits are set.
     Some(Box<[i64]>),
     Nothing,
-    /// Nor of what follows: a cumulative acknowledgement of that would take this entry along, whatever becomes of its transaction.
+    /// Neither this entry nor later ones: a cumulative acknowledgement of a later entry would include this one,
+    /// whatever the outcome of its transaction.
     NotYet,
 }
 
 impl Holds {
-    /// `unacked`: what the cursor has left of a batch.
+    /// The part of an entry that may be dispatched. `unacked` is the cursor's ack set for a partly acknowledged batch.
     pub(super) fn free(&self, position: Position, unacked: Option<&[i64]>) -> Free {
         let is_covered = self.core.cumulative().is_some_and(|(_, through, _)| place(position) <= through);
         if is_covered || matches!(self.state, State::Reading(_) | State::Unreadable(_)) {
@@ -121,12 +125,12 @@ impl Holds {
         if count_unacked(&left) == 0 { Free::Nothing } else { Free::Some(left) }
     }
 
-    /// Whether a commit may yet acknowledge everything up to some entry.
+    /// Whether a commit may still apply a cumulative acknowledgement.
     pub(super) fn may_be_cumulative(&self) -> bool {
         self.core.cumulative().is_some() || !matches!(self.state, State::NoLog | State::Open)
     }
 
-    /// Where a move of the subscription can wait while the log is read.
+    /// Returns the slot in which a cursor reset can wait, if the log is being recovered and the slot is free.
     pub(super) fn place_for_reset(&mut self) -> Option<&mut Option<Reset>> {
         (matches!(self.state, State::Reading(_)) && self.reset.is_none()).then_some(&mut self.reset)
     }
@@ -146,7 +150,7 @@ impl Holds {
 
     fn order(&self, now: Now, order: Order) {
         if let Some(log) = &self.log {
-            // A task that has ended has said so.
+            // A task that has ended has already reported that.
             let _ = log.send((now, order));
         }
     }
@@ -167,11 +171,12 @@ impl Holds {
         }
     }
 
-    /// The transaction is over, and its records may go.
+    /// Drops the records of a finished transaction.
     fn forget(&mut self, id: TxnId, token: Option<u64>, now: Now) {
         self.held_bytes -= self.bytes.remove(&id).unwrap_or(0);
         let mut records = self.records.remove(&id).filter(|_| !self.is_entangled).unwrap_or_default();
-        // A broker of the original that reads the log waits for its last entry, also if that is forgotten. An end alone does nothing.
+        // A Pulsar broker that reads the log waits for its last entry even if that entry is acknowledged, so keep it.
+        // An end record alone has no effect.
         records.extend(self.spared.take());
         records.sort_unstable();
         self.spared = records.pop_if(|position| Some(*position) == self.last_record);
@@ -189,7 +194,7 @@ impl Holds {
         }
     }
 
-    /// Returns who waited for the state before.
+    /// Changes the state and returns the requests that were waiting in the old one.
     fn change_to(&mut self, state: State) -> Vec<Request> {
         self.waiting_bytes = 0;
         match std::mem::replace(&mut self.state, state) {
@@ -224,7 +229,7 @@ impl Topic {
         self.consuming.subscriptions.values_mut().filter_map(|subscription| subscription.holds.as_deref_mut())
     }
 
-    /// The subscription has a log from before. To be called before anybody joins it.
+    /// Starts recovering a subscription's existing log. Must be called before any consumer joins.
     pub(crate) fn read_ack_log(&mut self, name: &str, turn: &mut Turn<'_>) {
         self.open_ack_log(name, State::Reading(Vec::new()), turn.now);
     }
@@ -271,7 +276,8 @@ impl Topic {
         answer(receipt, refused(BrokerErrorKind::NotAllowed, message), turn);
     }
 
-    /// Answers when the end is durable. `oldest`: the oldest transaction that its coordinator still has.
+    /// Ends a transaction on a subscription and replies when that is durable. `oldest` is the oldest live transaction
+    /// of its coordinator.
     pub(super) fn end_on_subscription(
         &mut self,
         name: &Arc<str>,
@@ -294,7 +300,7 @@ impl Topic {
         let bytes = if let Request::Ack { acks, .. } = &request { acks.bytes() } else { 0 };
         match (&mut holds.state, request) {
             (_, request @ Request::Ack { .. }) if holds.waiting_bytes + holds.held_bytes + bytes > MAX_BYTES => {
-                let message = format!("open transactions hold all that they may on subscription {name}: end some");
+                let message = format!("open transactions have reached the limit of pending acknowledgements on subscription {name}: commit or abort some");
                 request.refuse(BrokerError::new(BrokerErrorKind::TooManyRequests, message), turn);
             }
             (State::NoLog, request @ Request::Ack { .. }) => {
@@ -318,7 +324,7 @@ impl Topic {
                         holds.write_end(id, outcome, records, turn.now);
                     }
                     Ending::Contradicts => {
-                        let message = format!("transaction {id} ends the other way on subscription {name}");
+                        let message = format!("transaction {id} is ending with the opposite outcome on subscription {name}");
                         drop(reply.send(refused(BrokerErrorKind::NotAllowed, message)));
                     }
                 }
@@ -337,7 +343,8 @@ impl Topic {
         let Some(holds) = &mut subscription.holds else { return };
         let acked = |at| match position_of(at) {
             position if ledger.is_acked(cursor, position) || !ledger.contains(position) => Some(Part::Whole),
-            // A cursor keeps no size: whatever is not left is acknowledged.
+            // A cursor does not store the batch size, so every message not marked as unacknowledged counts as
+            // acknowledged.
             position => Part::acknowledged(u32::MAX, ledger.ack_set(cursor, position)?),
         };
         let record = match holds.core.acknowledge(id, acks, acked) {
@@ -383,7 +390,7 @@ impl Topic {
                 }
             }
             News::Fenced => {
-                tracing::warn!(topic = %self.name, subscription = %name, "somebody else has opened the log of pending acknowledgements: closing the topic");
+                tracing::warn!(topic = %self.name, subscription = %name, "pending-ack log fenced by another broker; closing the topic");
                 self.close(oneshot::channel().0, turn);
             }
             News::Ended => {
@@ -429,7 +436,7 @@ impl Topic {
 
     fn record_written(&mut self, name: &Arc<str>, result: Result<Position, BrokerError>, turn: &mut Turn<'_>) {
         let Some(holds) = self.holds(name) else { return };
-        let writing = holds.writing.pop_front().expect("only what was handed over is answered");
+        let writing = holds.writing.pop_front().expect("every write result has a pending write");
         let (Writing::Ack(id, _) | Writing::End(id, _)) = writing;
         match result {
             Ok(position) => {
@@ -441,7 +448,7 @@ impl Topic {
         }
         match (writing, result.map(drop)) {
             (Writing::Ack(_, receipt), result) => answer(receipt, result, turn),
-            // Its fate is that of the next one.
+            // The result of the next record decides.
             (Writing::End(_, None), _) => {}
             (Writing::End(_, Some(_)), failed @ Err(_)) => {
                 holds.core.end_failed(id);
@@ -462,7 +469,8 @@ impl Topic {
         }
     }
 
-    /// What was acknowledged cumulatively its consumer has to ask for again: only he can throw away what he has got since.
+    /// Redelivers the individually acknowledged messages of an aborted transaction. After a cumulative acknowledgement
+    /// the consumer must request redelivery itself, because only it can discard what it has received since.
     fn abort_acks(&mut self, name: &str, released: &Released) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         released.individual.iter().for_each(|(at, _)| subscription.send_again(position_of(*at)));
@@ -470,7 +478,8 @@ impl Topic {
         self.dirty = true;
     }
 
-    /// Parts of batches count whether or not the broker keeps them otherwise: the rest of the batch must come without them.
+    /// Applies a committed transaction's acknowledgements to the cursor. Partial batches are applied even if batch
+    /// index acknowledgement is disabled, because the rest of the batch must be delivered without them.
     fn commit_acks(&mut self, name: &Arc<str>, id: TxnId, released: Released, turn: &mut Turn<'_>) {
         let token = self.token(Waiting::Commit { name: name.clone(), id });
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
@@ -490,7 +499,7 @@ impl Topic {
                 subscription.forget_withheld(position);
             }
         }
-        // The receipt covers those before it, also where this one changes nothing.
+        // The result of this acknowledgement covers the earlier ones, even if it changes nothing itself.
         let (position, remaining) = match released.cumulative {
             Some((at, part)) => (position_of(at), part.remaining()),
             None => (Position::EARLIEST, Vec::new()),
@@ -506,7 +515,8 @@ impl Topic {
         self.dirty = true;
     }
 
-    /// The subscription's cursor has what the transaction acknowledged, durably; or nobody knows.
+    /// Handles the result of storing a committed transaction's acknowledgements in the cursor. After an error the
+    /// outcome is unknown.
     pub(super) fn acks_committed(
         &mut self,
         name: &str,
@@ -517,7 +527,7 @@ impl Topic {
         let token = self.tokens.next(Owner::Requests);
         let Some(holds) = self.holds(name) else { return };
         if result.is_err() {
-            // The records are there for whoever opens the topic next.
+            // The records remain in the log and are applied when the topic is next opened.
             return self.close(oneshot::channel().0, turn);
         }
         holds.core.applied(id);
@@ -525,7 +535,8 @@ impl Topic {
         holds.forget(id, Some(token), turn.now);
     }
 
-    /// Every transaction of that coordinator before this one is over everywhere.
+    /// Aborts the pending acknowledgements of the same coordinator's transactions before `oldest`, which have ended
+    /// everywhere.
     pub(super) fn release_acks_before(&mut self, oldest: TxnId, now: Now) {
         for holds in self.all_holds() {
             holds.core.over_everywhere_below(oldest.coordinator, oldest.sequence);
@@ -542,7 +553,7 @@ impl Topic {
         self.all_holds().for_each(|holds| holds.order(now, Order::Close));
     }
 
-    /// Their tasks end where they are: the logs are recovered when they are opened.
+    /// Stops the log tasks without closing the logs, which are recovered when they are next opened.
     pub(super) fn give_up_ack_logs(&mut self) {
         self.all_holds().for_each(|holds| holds.log = None);
     }
@@ -552,13 +563,14 @@ impl Topic {
         all.any(|holds| holds.log.is_some())
     }
 
-    /// Subscriptions whose logs go with the topic.
+    /// The subscriptions whose logs must be deleted with the topic.
     pub(crate) fn ack_logs(&self) -> Vec<Arc<str>> {
         let all = self.consuming.subscriptions.values().filter(|subscription| subscription.holds.is_some());
         all.map(|subscription| subscription.name.clone()).collect()
     }
 
-    /// The cursor is gone. The subscription keeps its name until its log is gone, too, so that no new one comes upon that.
+    /// Removes a subscription whose cursor is deleted. Its name stays reserved until its log is deleted too, so that a
+    /// new subscription cannot inherit the log.
     pub(super) fn remove_with_ack_log(&mut self, name: &Arc<str>, reply: Reply<()>, now: Now) {
         if let Some(holds) = self.holds(name).filter(|holds| holds.log.is_some()) {
             holds.deleting.push(reply);
@@ -595,7 +607,7 @@ impl Topic {
         }
     }
 
-    /// Of an entry, or of one message of a batch.
+    /// The pending-ack state of an entry, or of the message at `index` in a batch.
     pub(super) fn message_state(&self, name: &str, position: Position, index: Option<u32>) -> MessageState {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return MessageState::InvalidPosition };
         let Some(holds) = subscription.holds.as_ref().filter(|holds| matches!(holds.state, State::Open)) else {

@@ -1,4 +1,4 @@
-//! Where a subscription stands: acknowledging, seeking, skipping.
+//! Operations that move a subscription's cursor: acknowledge, seek and skip.
 
 use std::sync::Arc;
 
@@ -28,7 +28,8 @@ impl Topic {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         let end = self.ledger.last_confirmed();
         let by_index = turn.env.config.ack_at_batch_index_level;
-        // What was never sent cannot be acknowledged, and part of a batch only where that is switched on.
+        // Ignore positions beyond the end of the topic, and partial batches unless batch index acknowledgement is
+        // enabled.
         let was_sent = |id: &AckId| {
             let partial = id.ack_set.as_ref().is_some_and(|words| words.iter().any(|word| *word != 0));
             id.position <= end && (by_index || !partial)
@@ -48,7 +49,7 @@ impl Topic {
                 while let Some(id) = ids.next() {
                     let remaining = id.ack_set.as_deref().unwrap_or_default().to_vec();
                     let ack = CursorAck::Individual { position: id.position, remaining };
-                    // Each covers those before it, so the last one's word is enough.
+                    // Each result covers the earlier acknowledgements, so only the last one needs the token.
                     let token = token.filter(|_| ids.peek().is_none());
                     handed_over |= token.is_some();
                     self.ledger.ack(turn.now, subscription.cursor, &ack, token, turn.effects);
@@ -62,7 +63,8 @@ impl Topic {
                     }
                 }
             }
-            // Entry -1: clients that have had a part of a ledger's first batch mean everything before the ledger.
+            // Entry -1 is allowed: clients that have consumed part of a ledger's first batch use it for everything
+            // before that ledger.
             Ack::Cumulative(id) if was_sent(id) && !subscription.is_shared() => {
                 let remaining = id.ack_set.as_deref().unwrap_or_default().to_vec();
                 let ack = CursorAck::Cumulative { position: id.position, remaining };
@@ -78,7 +80,7 @@ impl Topic {
         if self.ledger.mark_delete(subscription.cursor) != before {
             subscription.counters.last_advanced_ms = now_ms;
         }
-        // The last acknowledgement may be what a consumer of an ended topic waits for.
+        // On a terminated topic, the last acknowledgement triggers the end-of-topic notification.
         self.dirty |= self.ledger.terminated().is_some();
         if let Some(token) = token.filter(|_| !handed_over) {
             self.ack_done(token, Ok(()), turn);
@@ -92,7 +94,7 @@ impl Topic {
                     let error = cursor_error(&error);
                     (error.kind, error.message.into())
                 });
-                // Its consumer may be gone.
+                // The consumer may be gone, so address the outbox directly.
                 if let Some((outbox, answer)) = receipt.answer(error) {
                     turn.out.say(&outbox, answer);
                 }
@@ -107,7 +109,7 @@ impl Topic {
             Some(Waiting::Moved { reply }) => drop(reply.send(result.map_err(|error| cursor_error(&error)))),
             Some(Waiting::Reset { name, reply }) => {
                 self.end_reset(&name);
-                // First the answer: what its consumer held before, the client throws away then.
+                // Reply first, because the client discards the consumer's buffered messages when it gets the reply.
                 drop(reply.send(result.map_err(|error| cursor_error(&error))));
                 self.let_return(&name, turn);
             }
@@ -130,8 +132,8 @@ impl Topic {
         }
     }
 
-    /// Makes the first entry at or after `position` the next one, for consumers that come anew: those that are there are
-    /// closed. `ack_set`: of a batch there, the messages still to be dispatched.
+    /// Resets the cursor so that the first entry at or after `position` is dispatched next, and closes the current
+    /// consumers. If that entry is a batch, `ack_set` selects the messages still to be dispatched.
     pub(super) fn reset(
         &mut self,
         name: &Arc<str>,
@@ -159,7 +161,7 @@ impl Topic {
         subscription.sought = Some(position);
         let (cursor, reader, durable) = (subscription.cursor, subscription.reader, subscription.durable);
         if !durable && !subscription.consumers().is_empty() {
-            // It would go with its consumers; a reader keeps it and begins anew.
+            // A non-durable subscription normally ends with its consumers; keep it for the reader that reconnects.
             subscription.abandoned_ms = Some(turn.now.monotonic_ms);
         }
         self.close_consumers(name, Comeback::AtOnce, turn);
@@ -176,7 +178,7 @@ impl Topic {
         let reset_token = if partial.is_none() { Some(token) } else { None };
         self.ledger.reset_cursor(turn.now, cursor, mark_delete, reset_token, turn.effects);
         if let Some(remaining) = partial {
-            // Its receipt covers the reset, which comes before it.
+            // The result of this acknowledgement also covers the preceding reset.
             let ack = CursorAck::Individual { position, remaining: remaining.into_vec() };
             self.ledger.ack(turn.now, cursor, &ack, Some(token), turn.effects);
         }
@@ -189,7 +191,7 @@ impl Topic {
         }
     }
 
-    /// Lets those join who came while the subscription was being moved.
+    /// Admits the consumers that arrived while the cursor was being reset.
     pub(super) fn let_return(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
         let returning = self.consuming.returning.remove(name).unwrap_or_default();
         for joining in returning.into_iter().filter(|joining| !joining.is_given_up()) {
@@ -197,7 +199,7 @@ impl Topic {
         }
     }
 
-    /// Acknowledges the first so many entries of the backlog, or all of a smaller one.
+    /// Acknowledges the first `entries` entries of the backlog, or the whole backlog if it is smaller.
     pub(super) fn skip(&mut self, name: &Arc<str>, entries: u64, reply: Reply<()>, turn: &mut Turn<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
         let end = self.ledger.last_confirmed();
@@ -209,7 +211,7 @@ impl Topic {
         }
     }
 
-    /// Acknowledges everything there is.
+    /// Acknowledges the whole backlog.
     pub(super) fn skip_all(&mut self, name: &Arc<str>, reply: Reply<()>, turn: &mut Turn<'_>) {
         match self.ledger.last_confirmed() {
             end if end.entry.0 < 0 => drop(reply.send(Ok(()))),
@@ -217,7 +219,8 @@ impl Topic {
         }
     }
 
-    /// An operator's acknowledgement; consumers keep what they have and go on behind it.
+    /// Acknowledges cumulatively on behalf of an operator. Consumers keep the messages they have received and continue
+    /// after `position`.
     pub(super) fn acknowledge_through(
         &mut self,
         name: &Arc<str>,

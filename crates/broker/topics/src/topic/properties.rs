@@ -1,4 +1,4 @@
-//! What users note down about a topic, in the node of its managed ledger.
+//! User-defined topic properties, stored in the managed ledger's metadata node.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::subscriptions::Waiting;
 use super::{Topic, Turn};
 use crate::mailbox::{PropertyChanges, Reply};
 
-/// Changes that wait for another change of the node to be done.
+/// Property changes that wait for another update of the metadata node to finish.
 pub(super) type PendingChanges = (PropertyChanges, Reply<()>);
 
 impl Topic {
@@ -26,7 +26,7 @@ impl Topic {
         self.store_properties(turn);
     }
 
-    /// Writes what waits, in order, as far as that is possible now.
+    /// Writes as many queued changes as is possible now, in order.
     pub(super) fn store_properties(&mut self, turn: &mut Turn<'_>) {
         while let Some((changes, _)) = self.property_changes.front() {
             let token = self.tokens.next(Owner::Requests);

@@ -26,7 +26,7 @@ use crate::producing::{
 
 pub(super) use self::access::EPOCH_PROPERTY;
 
-/// Gives out `<cluster>-<instance>-<counter>`.
+/// Generates producer names of the form `<cluster>-<instance>-<counter>`.
 pub struct ProducerNames {
     prefix: String,
     counter: AtomicU64,
@@ -57,16 +57,16 @@ pub(super) struct Producer {
     pub chunks_in: u64,
     /// Messages, bytes, chunks.
     pub rates: Rates<3>,
-    /// Messages that a non-persistent topic had no room for.
+    /// Messages to a non-persistent topic that were dropped for lack of capacity.
     pub dropped: DropRate,
-    /// Publishes that are not answered.
+    /// The number of unanswered publishes.
     pending: usize,
     state: ProducerState,
 }
 
 enum ProducerState {
     Open,
-    /// Leaves when its publishes are answered.
+    /// The producer is removed once its publishes are answered.
     Closing(Option<oneshot::Sender<()>>),
 }
 
@@ -76,7 +76,7 @@ pub(super) struct PendingPublish {
     producer: u64,
     sequence_id: u64,
     highest_sequence_id: u64,
-    /// As they came; some may be stored already, and left out.
+    /// The number of messages the client sent. `messages` is lower if deduplication removed some.
     sent_messages: u32,
     messages: u32,
     bytes: usize,
@@ -84,27 +84,27 @@ pub(super) struct PendingPublish {
     since_us: u64,
 }
 
-/// The answer to a publish that was not.
+/// The response to a publish that was not stored. It waits so that responses stay in order.
 pub(super) struct LateAnswer {
-    /// The publish before it.
+    /// The token of the preceding publish.
     after: u64,
     producer: u64,
     answer: Outgoing,
 }
 
-/// Everybody who writes to a topic, and what is on its way.
+/// The producers of a topic and their publishes in flight.
 pub(super) struct Publishing {
     pub producers: FewMap<u64, Box<Producer>>,
     pub by_name: FewMap<Arc<str>, u64>,
     pub access: Access,
-    /// Sent to the managed ledger and not confirmed, in order.
+    /// The publishes passed to the managed ledger and not yet confirmed, in order.
     pub pending: VecDeque<PendingPublish>,
-    /// To publishes that were not, in order.
+    /// The queued responses to publishes that were not stored, in order.
     late_answers: OnDemand<VecDeque<LateAnswer>>,
 }
 
 impl Publishing {
-    /// `epoch`: of the newest producer that had the topic for itself.
+    /// `epoch` is the epoch of the most recent exclusive producer.
     pub(super) fn new(epoch: Option<u64>) -> Self {
         Self {
             producers: FewMap::default(),
@@ -115,7 +115,7 @@ impl Publishing {
         }
     }
 
-    /// What is on its way to the log: the name of its producer, its last sequence id, its token. Parts of messages are left out.
+    /// The producer name, last sequence id and token of each publish in flight. Chunks are omitted.
     pub(super) fn under_way(&self) -> impl Iterator<Item = (&str, i64, u64)> {
         self.pending.iter().filter(|publish| !publish.is_chunk).filter_map(|publish| {
             let producer = self.producers.get(&publish.producer)?;
@@ -131,14 +131,14 @@ impl Publishing {
     }
 
     fn answered(&mut self, token: u64) -> PendingPublish {
-        let publish = self.pending.pop_front().expect("only what was handed over is answered");
+        let publish = self.pending.pop_front().expect("every add result has a pending publish");
         assert_eq!(publish.token, token, "publishes are answered in order");
         publish
     }
 }
 
 impl Topic {
-    /// What no access mode and no waiting changes.
+    /// The checks on a new producer that neither its access mode nor waiting can change.
     pub(super) fn check_producer(&self, request: &NewProducer) -> Result<(), BrokerError> {
         self.check_not_ended()?;
         self.check_open()?;
@@ -147,7 +147,8 @@ impl Topic {
             return Err(BrokerError::new(BrokerErrorKind::Metadata, message));
         }
         if let Some(source) = self.ledger.property(SHADOW_SOURCE) {
-            // A broker that can show the messages of the source would never show what is written here.
+            // A broker that supports shadow topics shows the source's messages, and would never show messages written
+            // here.
             let message = format!(
                 "topic {} is a shadow of {source}, which this version cannot serve: to write to it all the same, remove its \
                  property {SHADOW_SOURCE}",
@@ -174,7 +175,7 @@ impl Topic {
             let same_connection = outbox.id() == request.outbox.id();
             let successor =
                 same_connection && producer.producer_id == request.producer_id && producer.epoch < request.epoch;
-            // A connection that is gone has not always had the time to say good-bye.
+            // A closed connection may not have closed its producers yet.
             if !successor && !outbox.is_closed() {
                 let by = outbox.clone();
                 let message = format!("Producer with name '{name}' is already connected to topic '{}'", self.name);
@@ -215,7 +216,7 @@ impl Topic {
         let handle =
             ProducerHandle { mailbox: turn.env.mailbox.clone(), topic: self.key, producer: key, closed: false };
         let created = ProducerCreated {
-            // The door knows it.
+            // The listener fills this in.
             schema_version: None,
             name: name.to_string(),
             last_sequence_id: self.followers.deduplication.as_ref().map_or(-1, |one| one.last_sequence_id(&name)),
@@ -228,7 +229,7 @@ impl Topic {
 
     /// Hands a publish to the managed ledger.
     pub(crate) fn publish(&mut self, key: u64, publish: Publish, turn: &mut Turn<'_>) {
-        // Closed by the broker while this was on its way, or about to be: the client sends it again after it has reconnected.
+        // The broker has closed the producer or is about to. The client resends the message after reconnecting.
         if self.terminating || !matches!(self.state, State::Open | State::Interrupted(_)) {
             return;
         }
@@ -274,7 +275,7 @@ impl Topic {
         self.ledger.add(turn.now, entry, turn.effects);
     }
 
-    /// Its producer hears of it in its turn.
+    /// Rejects a publish. The producer gets the error in order with its other responses.
     pub(super) fn refuse_publish(&mut self, key: u64, publish: &Publish, why: &str, turn: &mut Turn<'_>) {
         let Some(producer) = self.publishing.producers.get(&key) else { return };
         let refusal = Outgoing::SendError {
@@ -286,7 +287,8 @@ impl Topic {
         self.answer_in_turn(key, refusal, turn);
     }
 
-    /// A publish that got no further than the door. Nothing waits in a non-persistent topic, so this is its turn.
+    /// Answers a publish that the listener dropped. A non-persistent topic has no pending publishes, so an immediate
+    /// answer is in order.
     pub(crate) fn dropped(&mut self, key: u64, publish: DroppedPublish, turn: &mut Turn<'_>) {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.dropped.total += u64::from(publish.messages);
@@ -317,7 +319,7 @@ impl Topic {
             producer_id: producer.producer_id,
             sequence_id: publish.sequence_id,
             highest_sequence_id: publish.highest_sequence_id,
-            // The client would count its messages from there as it has sent them.
+            // After deduplication removed messages, the client would derive wrong batch indexes from the real position.
             position: if publish.messages < publish.sent_messages { Position::EARLIEST } else { position },
         };
         turn.out.push(producer.slot, receipt);
@@ -345,7 +347,7 @@ impl Topic {
         self.producer_answered(publish.producer, turn);
     }
 
-    /// Answers a publish that is not handed over, after everything that was before it.
+    /// Answers a publish that is not stored, after all earlier publishes are answered.
     pub(super) fn answer_in_turn(&mut self, key: u64, answer: Outgoing, turn: &mut Turn<'_>) {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.pending += 1;
@@ -354,7 +356,7 @@ impl Topic {
         self.answer_late(turn);
     }
 
-    /// Gives the answers whose turn has come.
+    /// Sends the queued responses whose preceding publishes have been answered.
     pub(super) fn answer_late(&mut self, turn: &mut Turn<'_>) {
         if self.publishing.late_answers.is_empty() {
             return;
@@ -376,11 +378,11 @@ impl Topic {
         }
     }
 
-    /// The client closes its producer.
+    /// Handles a client's request to close its producer.
     pub(crate) fn close_producer(&mut self, key: u64, reply: Option<oneshot::Sender<()>>, turn: &mut Turn<'_>) {
         match self.publishing.producers.get_mut(&key) {
             None => answer(reply),
-            // The connection is gone: nobody waits for receipts, and the name has to be free at once.
+            // The connection is gone, so no receipts are awaited and the name must be free immediately.
             Some(_) if reply.is_none() => self.remove_producer(key, turn),
             Some(producer) if producer.pending > 0 => producer.state = ProducerState::Closing(reply),
             Some(producer) => {
@@ -405,7 +407,8 @@ impl Topic {
         self.producer_left(key, turn);
     }
 
-    /// Producers are not hurried back before consumers that would miss what is published until they return.
+    /// Notes that the topic is about to move. Producers get the fast reconnect only if no consumer would miss the
+    /// messages published before it reconnects.
     pub(crate) fn will_move(&mut self, end: &MoveEnd) {
         let all_resume = self.consuming.subscriptions.values().all(|one| one.durable || one.counters.messages_out > 0);
         self.moving = (all_resume && self.ledger.managed().is_some()).then(|| end.clone());

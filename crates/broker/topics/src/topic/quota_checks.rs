@@ -1,4 +1,4 @@
-//! Checking a topic's backlog against its quotas: now and then, and whenever a producer comes.
+//! Checks a topic's backlog against its quotas, periodically and whenever a producer connects.
 
 use std::sync::Arc;
 
@@ -13,45 +13,46 @@ use super::{State, Topic, Turn};
 use crate::consuming::Expiry;
 use crate::stats::BacklogQuotaMetrics;
 
-/// The quotas in force, and what is remembered between checks.
+/// The effective quotas, and the state kept between checks.
 #[derive(Default)]
 pub(super) struct QuotaChecking {
     quotas: Quotas,
-    /// The first message is read whenever a producer comes; else only by checks.
+    /// Read the backlog's first message whenever a producer connects, not only in periodic checks.
     is_precise: bool,
     first: Option<Box<FirstMessage>>,
-    /// For size, and for age.
+    /// The number of evictions due to the size quota and due to the age quota.
     evictions: [u64; 2],
 }
 
-/// The first message of the backlog as it was read last.
+/// The result of the last read of the backlog's first message.
 #[derive(Clone, Copy)]
 struct FirstMessage {
-    /// Of the slowest subscription then.
+    /// The mark-delete position of the slowest subscription at that time.
     mark_delete: Position,
-    /// `None`: there was no message, or none that could be read.
+    /// `None` if there was no readable message.
     published_ms: Option<u64>,
-    /// Whoever it was read for is being served: it counts, even if the subscription has moved on meanwhile.
+    /// The request that triggered the read is being handled, so the result counts even if the subscription has moved
+    /// on.
     is_fresh: bool,
 }
 
 impl FirstMessage {
-    /// Whether it tells of the backlog that begins behind this position.
+    /// Whether this describes the backlog that begins after `mark_delete`.
     fn is_of(self, mark_delete: Position) -> bool {
         self.is_fresh || self.mark_delete == mark_delete && self.published_ms.is_some()
     }
 }
 
-/// It is being read.
+/// A read of the backlog's first message that is in flight.
 pub(super) struct FirstLook {
     mark_delete: Position,
-    /// The producer that waits for it; else it is for a check.
+    /// The producer that waits for the result; `None` for a periodic check.
     joining: Option<Joining>,
 }
 
 impl Topic {
     pub(super) fn set_quotas(&mut self, config: &BrokerConfig) {
-        // What is not kept piles up nowhere, and who writes to system topics must not be kept out.
+        // Non-persistent topics have no backlog, and producers of system topics must never be rejected.
         if self.ledger.managed().is_some() && !is_system(&self.name) {
             self.upkeep.quota.quotas = Quotas { size: self.policies.backlog_size, age: self.policies.backlog_age };
             self.upkeep.quota.is_precise = config.precise_backlog_age;
@@ -68,7 +69,7 @@ impl Topic {
     fn backlog<'a>(&self, storage: &'a Stats) -> Backlog<'a> {
         let behind = self.slowest().map(|(_, mark_delete)| mark_delete);
         let since = match behind {
-            // Nothing is behind it, whatever was there when it was looked at.
+            // The backlog is empty, whatever an earlier read found.
             Some(mark_delete) if mark_delete >= self.ledger.last_confirmed() => None,
             Some(mark_delete) => match self.upkeep.quota.first.as_ref().filter(|first| first.is_of(mark_delete)) {
                 Some(first) => first.published_ms.map(Since::Published),
@@ -79,8 +80,9 @@ impl Topic {
         Backlog { ledgers: &storage.ledgers, behind, since }
     }
 
-    /// Refuses new producers while the backlog is over a quota that keeps them out. One that has waited for its turn to have the
-    /// topic alone gets it all the same, and goes with the next check: whoever it follows is fenced already.
+    /// Rejects new producers while the backlog exceeds a quota whose policy blocks producers. A producer that was
+    /// queued for exclusive access is admitted anyway, because its predecessor is already fenced; the next check
+    /// disconnects it.
     pub(super) fn check_backlog(&self, now: Now) -> Result<(), BrokerError> {
         if !self.upkeep.quota.quotas.limit_anything() {
             return Ok(());
@@ -91,7 +93,7 @@ impl Topic {
         }
     }
 
-    /// To be called now and then.
+    /// Runs the periodic quota check.
     pub(crate) fn check_quotas(&mut self, turn: &mut Turn<'_>) {
         if !matches!(self.state, State::Open) {
             return;
@@ -119,7 +121,7 @@ impl Topic {
             Remedy::EvictThrough(position) => self.evict_through(position, turn),
             Remedy::EvictOlderThan(age) => {
                 for name in self.durable_subscriptions(Position::LATEST) {
-                    // Nobody waits: that there was nothing to expire is no news.
+                    // The result is ignored, because having nothing to expire is normal.
                     let (reply, _) = oneshot::channel();
                     self.expire(&name, Expiry::OlderThan(age), reply, turn);
                 }
@@ -136,19 +138,20 @@ impl Topic {
         }
     }
 
-    /// Those whose mark-delete position is before that.
+    /// The durable subscriptions whose mark-delete position is before `before`.
     fn durable_subscriptions(&self, before: Position) -> Vec<Arc<str>> {
         let durable = self.consuming.subscriptions.values().filter(|subscription| subscription.durable);
         let slow = durable.filter(|one| self.ledger.mark_delete(one.cursor).is_some_and(|position| position < before));
         slow.map(|subscription| subscription.name.clone()).collect()
     }
 
-    /// Where the backlog begins, if its first message has to be read before a producer may come.
+    /// The mark-delete position after which the backlog begins, if its first message must be read before a producer is
+    /// admitted.
     pub(super) fn behind_message_to_read(&self) -> Option<Position> {
         self.behind_unread_message().filter(|_| self.upkeep.quota.is_precise)
     }
 
-    /// Where the backlog begins, if the age of its first message is not known.
+    /// The mark-delete position after which the backlog begins, if the age of its first message is unknown.
     fn behind_unread_message(&self) -> Option<Position> {
         let (_, mark_delete) = self.slowest()?;
         (!self.upkeep.quota.first.as_ref().is_some_and(|first| first.is_of(mark_delete))).then_some(mark_delete)
@@ -159,7 +162,7 @@ impl Topic {
         self.look(first, Look::First(FirstLook { mark_delete, joining }), turn);
     }
 
-    /// An entry that cannot be read has no age.
+    /// Records the publish time of the backlog's first message and continues the check. An unreadable entry has no age.
     pub(super) fn first_message_read(&mut self, look: FirstLook, entry: Option<&Entry>, turn: &mut Turn<'_>) {
         let published_ms = entry.and_then(|entry| entry.facts.publish_time_ms);
         let first = FirstMessage { mark_delete: look.mark_delete, published_ms, is_fresh: true };

@@ -1,6 +1,6 @@
-//! How fast counters grow.
+//! Rates computed from counters over a statistics window.
 
-/// Counters that only grow, and how much each grew a second in the last whole window.
+/// The per-second rates of `N` increasing counters in the last complete window.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rates<const N: usize> {
     before: [u64; N],
@@ -14,7 +14,7 @@ impl<const N: usize> Default for Rates<N> {
 }
 
 impl<const N: usize> Rates<N> {
-    /// The window has ended, after `elapsed_ms`.
+    /// Ends a window of `elapsed_ms`, given the counters' current values.
     pub(crate) fn roll(&mut self, present: [u64; N], elapsed_ms: u64) {
         for (index, value) in present.into_iter().enumerate() {
             let grown = value.saturating_sub(self.before[index]);
@@ -28,7 +28,7 @@ impl<const N: usize> Rates<N> {
     }
 }
 
-/// Says when a window ends.
+/// Detects the end of a time window.
 pub(crate) struct Window {
     since_ms: u64,
 }
@@ -38,7 +38,7 @@ impl Window {
         Self { since_ms: monotonic_ms }
     }
 
-    /// The length of a window of at least `length_ms` that has ended, in ms; the next one begins.
+    /// If at least `length_ms` have elapsed, starts the next window and returns the elapsed milliseconds.
     pub(crate) fn ended(&mut self, monotonic_ms: u64, length_ms: u64) -> Option<u64> {
         let elapsed_ms = monotonic_ms.saturating_sub(self.since_ms);
         if elapsed_ms < length_ms {

@@ -1,4 +1,4 @@
-//! A topic's numbers.
+//! Collects a topic's statistics and metrics.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::stats::{
 };
 use crate::subscription::{Consumer, KeyShares, Subscription};
 
-/// Messages that were dropped: all, and the rate of the last whole window.
+/// The total of dropped messages, and their rate in the last complete window.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DropRate {
     pub total: u64,
@@ -33,13 +33,13 @@ impl DropRate {
     }
 }
 
-/// What a topic has counted, and the rates that follow.
+/// A topic's counters and the rates derived from them.
 pub(super) struct Measures {
     pub counters: TopicCounters,
     pub window: Window,
     /// Messages in, bytes in, messages out, bytes out.
     pub rates: Rates<4>,
-    /// Of a non-persistent topic: what the door had no room for.
+    /// Messages to a non-persistent topic that the listener dropped for lack of capacity.
     pub dropped: DropRate,
     pub storing: Storing,
 }
@@ -62,12 +62,12 @@ pub(super) struct TopicCounters {
     pub messages_in: u64,
     pub bytes_in: u64,
     pub chunks_in: u64,
-    /// Of subscriptions and consumers that are gone.
+    /// The totals of subscriptions that no longer exist.
     pub messages_out_before: u64,
     pub bytes_out_before: u64,
 }
 
-/// Of the ranges that a cursor has acknowledged one by one.
+/// Maximum number of individually acknowledged ranges shown for a cursor.
 const MAX_SHOWN_RANGES: usize = 1000;
 
 impl Topic {
@@ -79,7 +79,7 @@ impl Topic {
         })
     }
 
-    /// A window has ended.
+    /// Updates all rates at the end of a statistics window.
     pub(super) fn measure_rates(&mut self, elapsed_ms: u64) {
         let (messages_out, bytes_out) = self.out_counters();
         let counters = &self.measures.counters;
@@ -97,7 +97,7 @@ impl Topic {
         }
     }
 
-    /// The rate, where messages can be dropped at all.
+    /// The drop rate, or `None` for a persistent topic.
     fn drop_rate(&self, dropped: &DropRate) -> Option<f64> {
         self.ledger.managed().is_none().then_some(dropped.per_second)
     }
@@ -165,7 +165,7 @@ impl Topic {
             msg_in_counter: self.measures.counters.messages_in,
             bytes_out_counter: bytes_out,
             msg_out_counter: messages_out,
-            // Of the last window, as in the original.
+            // The average over the last window, as in Pulsar.
             average_msg_size: average(rates[1], rates[0]),
             msg_chunk_published: self.measures.counters.chunks_in > 0,
             storage_size: storage.bytes,
@@ -238,7 +238,7 @@ impl Topic {
             msg_drop_rate: self.drop_rate(&subscription.dropped),
             bytes_out_counter: counters.bytes_out,
             msg_out_counter: counters.messages_out,
-            // Entries, as in the original: a batch counts as one.
+            // Counted in entries, as in Pulsar: a batch counts as one.
             msg_backlog: backlog,
             msg_backlog_no_delayed: backlog - delayed,
             msg_delayed: delayed,
@@ -301,13 +301,13 @@ impl Topic {
             add_stored(ledger, subscription.cursor, subscription.durable, &mut stats);
         }
         if let Some(position) = self.unreadable(subscription) {
-            // Shown by tools that know no other field for it.
+            // Append it to the state for tools that do not know the `unreadablePosition` field.
             stats.state = format!("{}, cannot read {position}", stats.state);
         }
         stats
     }
 
-    /// The entry before which the subscription stops, because it cannot be read.
+    /// The unreadable entry at which the subscription's dispatch has stopped.
     fn unreadable(&self, subscription: &Subscription) -> Option<Position> {
         subscription.unreadable.filter(|position| !self.ledger.is_acked(subscription.cursor, *position))
     }
@@ -417,7 +417,7 @@ fn average(sum: f64, count: f64) -> f64 {
     if count == 0.0 { 0.0 } else { sum / count }
 }
 
-/// `shares`: of its subscription, if that is key_shared.
+/// `shares` is the key assignment of the consumer's subscription, if that is Key_Shared.
 pub(super) fn consumer_stats(consumer: &Consumer, shares: Option<&KeyShares<'_>>) -> ConsumerStats {
     let counters = consumer.counters;
     let draining = shares.map(|shares| shares.draining(consumer.key));
@@ -455,7 +455,7 @@ pub(super) fn consumer_stats(consumer: &Consumer, shares: Option<&KeyShares<'_>>
     }
 }
 
-/// Of a managed ledger that is no topic.
+/// The statistics of a managed ledger that is not a topic.
 pub(crate) fn log_stats(ledger: &ManagedLedger) -> LogStats {
     let cursors = system_cursor_stats(ledger, |_| true).into_iter().collect();
     LogStats {
@@ -471,7 +471,7 @@ fn storage_stats(ledger: Option<&ManagedLedger>) -> TopicInternalStats {
         .iter()
         .map(|part| LedgerStats {
             ledger_id: part.ledger.0,
-            // The original counts a ledger only when it is closed.
+            // Pulsar reports a ledger's entries and size only once it is closed.
             entries: if part.closed_ms.is_some() { part.entries } else { 0 },
             size: if part.closed_ms.is_some() { part.bytes } else { 0 },
             ..LedgerStats::default()
@@ -500,7 +500,7 @@ fn storage_stats(ledger: Option<&ManagedLedger>) -> TopicInternalStats {
     }
 }
 
-/// Of cursors that are no subscriptions.
+/// The statistics of cursors that are not subscriptions, selected by name.
 fn system_cursor_stats(ledger: &ManagedLedger, is_meant: fn(&str) -> bool) -> Vec<(String, CursorStats)> {
     let stats = |(cursor, name): (CursorId, &str)| {
         let mut stats = CursorStats {
@@ -528,7 +528,7 @@ fn add_stored(ledger: &ManagedLedger, cursor: CursorId, is_durable: bool, stats:
         stats.state = "Open".to_owned();
     }
     stats.total_non_contiguous_deleted_messages_range = stored.range_count as u64;
-    // Half open on the left, as the original writes them.
+    // Ranges are open on the left, as Pulsar formats them.
     let range = |(ledger, first, last): &(LedgerId, i64, i64)| format!("({ledger}:{}..{ledger}:{last}]", first - 1);
     let ranges: Vec<String> = stored.ranges.iter().map(range).collect();
     stats.individually_deleted_messages = format!("[{}]", ranges.join(","));

@@ -1,10 +1,10 @@
-//! How long writes take and how large entries are, as counts by range.
+//! Histograms of write latency and entry size, and read rates.
 
 use std::cell::Cell;
 
 use managed_ledger::ReadCounts;
 
-/// Counts by range, of one window of time. Each range ends at its bound, and the last has none.
+/// A histogram of one time window. Each bucket includes its upper bound, and the last bucket is unbounded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spread<const N: usize> {
     pub counts: [u32; N],
@@ -24,11 +24,12 @@ impl<const N: usize> Spread<N> {
         self.sum = self.sum.saturating_add(value);
     }
 
+    /// The number of recorded values.
     pub fn count(&self) -> u64 {
         self.counts.iter().map(|count| u64::from(*count)).sum()
     }
 
-    /// Adds what another topic has counted.
+    /// Adds the histogram of another topic.
     pub fn merge(&mut self, other: &Self) {
         for (count, more) in self.counts.iter_mut().zip(other.counts) {
             *count = count.saturating_add(more);
@@ -37,27 +38,28 @@ impl<const N: usize> Spread<N> {
     }
 }
 
-/// The original's ranges, in microseconds.
+/// The upper bounds of Pulsar's write latency buckets, in microseconds.
 const LATENCY_US: [u64; 9] = [500, 1000, 5000, 10_000, 20_000, 50_000, 100_000, 200_000, 1_000_000];
-/// The original's ranges, in bytes.
+/// The upper bounds of Pulsar's entry size buckets, in bytes.
 const ENTRY_BYTES: [u64; 8] = [128, 512, 1 << 10, 2 << 10, 4 << 10, 16 << 10, 100 << 10, 1 << 20];
 
-/// What the last whole window brought, as the original shows it.
+/// A topic's storage metrics for the last complete window, as Pulsar reports them.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct StorageMetrics {
     pub write_latency_us: Spread<10>,
     pub entry_bytes: Spread<9>,
-    /// Entries a second.
+    /// Entries written per second.
     pub write_rate: f64,
-    /// Entries a second that consumers were given: out of memory, and from bookies.
+    /// The rate of reads for consumers served from the entry cache; `fetched` is the rate served from bookies.
     pub cached: ReadRate,
     pub fetched: ReadRate,
-    /// Entries that consumers were given.
+    /// The number of entries read for consumers.
     pub read: u64,
-    /// Entries that left the cache for want of room.
+    /// The number of entries evicted because the cache was full.
     pub evicted: u64,
 }
 
+/// A read rate in entries per second and bytes per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ReadRate {
     pub entries: f64,
@@ -84,7 +86,7 @@ impl StorageMetrics {
     }
 }
 
-/// Of a topic. A window in which it is neither written nor read takes no room.
+/// Collects a topic's [`StorageMetrics`]. A window without writes or reads allocates nothing.
 #[derive(Default)]
 pub(super) struct Storing {
     present: Option<Box<Written>>,
@@ -106,7 +108,7 @@ impl Storing {
         self.was_used = true;
     }
 
-    /// A window has ended, in which there were these reads.
+    /// Ends a window in which `reads` happened.
     pub(super) fn roll(&mut self, reads: ReadCounts, elapsed_ms: u64) {
         let is_used = self.present.is_some() || reads != ReadCounts::default();
         let written = self.present.take().map_or_else(Written::default, |written| *written);
@@ -124,25 +126,26 @@ impl Storing {
         self.was_used |= is_used;
     }
 
-    /// `None`: it has not been used since it was opened.
+    /// The metrics of the last window; `None` if the topic has not been used since it was opened.
     pub(super) fn last(&self) -> Option<StorageMetrics> {
         self.was_used.then(|| self.last.as_deref().copied().unwrap_or_default())
     }
 }
 
-/// How long publishes took, of all topics of a shard since it began: from when the shard took them to their receipts.
+/// The publish latency histogram of all topics of a shard since it started, measured from when the shard takes a
+/// publish to its receipt.
 ///
-/// Shared by the topics of one thread, hence the cells.
+/// The topics of one thread share it, hence the cells.
 #[derive(Debug, Default)]
 pub struct PublishLatencies {
     counts: [Cell<u64>; PUBLISH_US.len() + 1],
     sum_us: Cell<u64>,
-    /// When the present window began, and of the one before it.
+    /// The counts at the start of the current window; `recent` has the counts of the previous window.
     before: Cell<PublishCounts>,
     recent: Cell<PublishCounts>,
 }
 
-/// Upper bounds in microseconds, close enough together for quantiles.
+/// The upper bounds of the publish latency buckets in microseconds, fine enough to estimate quantiles.
 pub const PUBLISH_US: [u64; 19] = [
     100, 200, 350, 500, 700, 1000, 1500, 2000, 3500, 5000, 7000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000,
     1_000_000, 5_000_000,
@@ -155,13 +158,13 @@ impl PublishLatencies {
         self.sum_us.set(self.sum_us.get() + latency_us);
     }
 
-    /// A window has ended.
+    /// Ends a window.
     pub(crate) fn roll(&self) {
         let present = self.read();
         self.recent.set(present.since(&self.before.replace(present)));
     }
 
-    /// Of the last whole window.
+    /// The counts of the last complete window.
     pub(crate) fn recent(&self) -> PublishCounts {
         self.recent.get()
     }
@@ -171,7 +174,7 @@ impl PublishLatencies {
     }
 }
 
-/// See [`PublishLatencies`]. The last count is of those beyond all bounds.
+/// A snapshot of [`PublishLatencies`]. The last count is for latencies above all bounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishCounts {
     pub counts: [u64; PUBLISH_US.len() + 1],
@@ -179,12 +182,13 @@ pub struct PublishCounts {
 }
 
 impl PublishCounts {
+    /// Adds the counts of `other`.
     pub fn merge(&mut self, other: &Self) {
         self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
         self.sum_us += other.sum_us;
     }
 
-    /// What has come since `earlier`.
+    /// The counts added since `earlier`.
     fn since(&self, earlier: &Self) -> Self {
         Self {
             counts: std::array::from_fn(|range| self.counts[range].saturating_sub(earlier.counts[range])),
@@ -192,7 +196,8 @@ impl PublishCounts {
         }
     }
 
-    /// The bound that so large a part of all stayed below, in microseconds; `None` without any.
+    /// The upper bound, in microseconds, of the bucket that contains the quantile `part` (0 to 1); `None` if there are
+    /// no values.
     pub fn quantile(&self, part: f64) -> Option<u64> {
         let all: u64 = self.counts.iter().sum();
         let wanted = ((all as f64 * part).ceil() as u64).max(1);

@@ -1,4 +1,4 @@
-//! Subscriptions of a topic: created for whoever wants one, deleted, forgotten when nobody needs them.
+//! Creates and deletes the subscriptions of a topic, and removes non-durable ones that are no longer used.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use crate::outbound::AckReceipt;
 use crate::producing::{NewProducer, ProducerOutcome};
 use crate::subscription::{DispatchLimits, Subscription};
 
-/// A request that goes on as soon as its subscription is there.
+/// A consumer or producer request that is suspended, for example until its subscription exists.
 pub(super) enum Joining {
     Consumer {
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
     },
-    /// A producer that wants the subscription to hold what it will send.
+    /// A producer, for example one that waits for its initial subscription.
     Producer {
         request: Box<NewProducer>,
         reply: Reply<ProducerOutcome>,
@@ -34,7 +34,7 @@ pub(super) enum Joining {
 }
 
 impl Joining {
-    /// Whoever asked has given up.
+    /// Whether the caller has stopped waiting.
     pub(super) fn is_given_up(&self) -> bool {
         match self {
             Joining::Consumer { reply, .. } => reply.is_closed(),
@@ -55,7 +55,7 @@ impl Joining {
 
     pub(super) fn resume(self, topic: &mut Topic, turn: &mut Turn<'_>) {
         match self {
-            // Not as a new request: it has counted against the rate of subscribing already.
+            // Not as a new request, because it has already been counted against the subscribe rate.
             Joining::Consumer { request, reply } => topic.subscribe(request, reply, turn),
             Joining::Producer { request, reply } => {
                 topic.request(TopicRequest::CreateProducer { request, reply }, turn)
@@ -64,16 +64,16 @@ impl Joining {
     }
 }
 
-/// What happens when the managed ledger has done something to a cursor.
+/// An operation in flight in the managed ledger, with what is needed to handle its result.
 pub(super) enum Waiting {
-    /// The epoch of an exclusive producer is becoming durable.
+    /// The epoch of an exclusive producer is being stored.
     Epoch,
     Properties {
         reply: Reply<()>,
     },
-    /// An acknowledgement wants an answer.
+    /// An acknowledgement that needs a receipt.
     Ack(AckReceipt),
-    /// The cursor of this subscription is told what a transaction has acknowledged.
+    /// A committed transaction's acknowledgements are being stored in this subscription's cursor.
     Commit {
         name: Arc<str>,
         id: TxnId,
@@ -89,21 +89,21 @@ pub(super) enum Waiting {
         name: Arc<str>,
         reply: Reply<()>,
     },
-    /// The cursor of this subscription goes where somebody seeks.
+    /// This subscription's cursor is being reset for a seek.
     Reset {
         name: Arc<str>,
         reply: Reply<()>,
     },
-    /// The cursor moves on, what is kept with it changes, or what is consumed goes.
+    /// A cursor is being advanced, its properties are being changed, or the topic is being trimmed.
     Moved {
         reply: Reply<()>,
     },
-    /// It goes back to a time; then the consumer joins.
+    /// The cursor is being rewound to a time, after which the consumer joins.
     Join {
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
     },
-    /// The cursor is told of a new ledger of the index of delayed messages.
+    /// A new ledger of the delayed-delivery index is being recorded in the cursor.
     IndexNamed(Box<Whose>),
     Find(Find),
     Scan {
@@ -114,25 +114,25 @@ pub(super) enum Waiting {
     },
 }
 
-/// How long a reader may take to come back after it has moved its subscription.
+/// How long a reader may take to reconnect after a seek.
 const ABANDONED_MS: u64 = 5 * 60 * 1000;
 
-/// Everybody who reads from a topic.
+/// The subscriptions and consumers of a topic.
 #[derive(Default)]
 pub(super) struct Consuming {
     pub subscriptions: FewMap<Arc<str>, Box<Subscription>>,
-    /// Names of those that have had to wait for a read, by their numbers as readers.
+    /// Maps reader ids to subscription names, for the subscriptions that have had an asynchronous read.
     pub readers: OnDemand<FxHashMap<u64, Arc<str>>>,
-    /// Consumer key to the name of its subscription.
+    /// Maps each consumer's key to the name of its subscription.
     pub consumers: FewMap<u64, Arc<str>>,
-    /// Durable subscriptions being created, and who wants to join them.
+    /// The subscriptions being created, with the requests that wait for them.
     pub creating: OnDemand<FxHashMap<Arc<str>, Vec<Joining>>>,
-    /// Consumers that came while their subscription was being moved.
+    /// The consumers that arrived while their subscription's cursor was being reset.
     pub returning: OnDemand<FxHashMap<Arc<str>, Vec<Joining>>>,
 }
 
 impl Consuming {
-    /// For whom a read was begun.
+    /// The subscription that started a read with this reader id.
     pub(super) fn reader(&mut self, reader: u64) -> Option<&mut Subscription> {
         self.subscriptions.get_mut(self.readers.get(&reader)?).map(Box::as_mut)
     }
@@ -159,7 +159,8 @@ impl Topic {
 
     pub(super) fn limits(&self, turn: &Turn<'_>) -> DispatchLimits {
         let (config, policies) = (&turn.env.config, &self.policies);
-        // Where nothing is kept, nothing waits for an acknowledgement.
+        // A non-persistent topic does not wait for acknowledgements, so the limits on unacknowledged messages do not
+        // apply.
         let is_kept = self.ledger.managed().is_some();
         let unacked = |limit: Option<u32>| limit.filter(|_| is_kept).map_or(u64::MAX, u64::from);
         let delayed = policies.delayed_delivery;
@@ -174,18 +175,19 @@ impl Topic {
             unacked_per_consumer: unacked(policies.max_unacked_per_consumer),
             unacked_per_subscription: unacked(policies.max_unacked_per_subscription),
             max_consumers: policies.max_consumers_per_subscription.map_or(usize::MAX, |max| max as usize),
-            // Nothing that was sent before waits for an acknowledgement, and what comes now would be lost.
+            // A non-persistent topic has no acknowledgements to wait for, and would lose the messages published during
+            // the delay.
             failover_delay_ms: if is_kept { config.active_consumer_failover_delay.as_millis() as u64 } else { 0 },
             failover_by_hash: config.active_consumer_failover_by_hash,
             ring_points: config.key_shared_ring_points,
             look_ahead_per_consumer: config.key_shared_look_ahead_per_consumer,
             look_ahead_per_subscription: config.key_shared_look_ahead_per_subscription,
-            // What is not kept cannot wait.
+            // A non-persistent topic cannot delay messages.
             delays: (delayed.is_on && is_kept).then_some(delays),
         }
     }
 
-    /// Whether there may be one more subscription.
+    /// Fails if the topic has reached its limit of subscriptions.
     pub(super) fn check_room_for_subscription(&self) -> Result<(), BrokerError> {
         let max = self.policies.max_subscriptions;
         if max.is_some_and(|max| self.consuming.subscriptions.len() + self.consuming.creating.len() >= max as usize) {
@@ -195,7 +197,7 @@ impl Topic {
         Ok(())
     }
 
-    /// Creates a subscription for somebody, unless it is being created already.
+    /// Creates a subscription unless it is already being created, and then resumes `joining`.
     pub(super) fn create_for(&mut self, new: NewCursor, joining: Joining, turn: &mut Turn<'_>) {
         let name: Arc<str> = new.name.as_str().into();
         if let Some(others) = self.consuming.creating.get_mut(&name) {
@@ -207,7 +209,7 @@ impl Topic {
         self.ledger.create_cursor(turn.now, new, token, turn.effects);
     }
 
-    /// Creates a producer, and before that the subscription it asks for (so that nothing it sends is trimmed unread).
+    /// Creates a producer. Its initial subscription is created first, so that none of its messages is trimmed unread.
     pub(super) fn create_producer_with_subscription(
         &mut self,
         request: Box<NewProducer>,
@@ -246,7 +248,7 @@ impl Topic {
         self.create_for(new, Joining::Producer { request, reply }, turn);
     }
 
-    /// Creates a durable subscription for nobody; its first message is the one at `start.position`.
+    /// Creates a durable subscription without a consumer. Its first message is the one at `start.position`.
     pub(super) fn create_subscription(
         &mut self,
         name: &str,
@@ -284,7 +286,7 @@ impl Topic {
         self.ledger.create_cursor(turn.now, new, token, turn.effects);
     }
 
-    /// What somebody asks of a subscription that exists.
+    /// Handles a request to an existing subscription.
     pub(super) fn subscription_request(&mut self, name: &Arc<str>, request: SubscriptionRequest, turn: &mut Turn<'_>) {
         match request {
             SubscriptionRequest::Delete { force, reply } => self.delete_subscription(name, force, reply, turn),
@@ -351,7 +353,7 @@ impl Topic {
 
     pub(super) fn delete_cursor(&mut self, name: &Arc<str>, reply: Reply<()>, turn: &mut Turn<'_>) {
         self.disconnect_consumers(name, turn);
-        // A non-durable one went with its last consumer.
+        // A non-durable subscription was removed with its last consumer.
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return drop(reply.send(Ok(()))) };
         subscription.deleting = true;
         let token = self.token(Waiting::Delete { name: name.clone(), reply });
@@ -380,7 +382,7 @@ impl Topic {
         }
     }
 
-    /// A non-durable subscription whose reader has moved it and not come back goes, too.
+    /// Removes the non-durable subscriptions whose reader has not reconnected after a seek.
     pub(super) fn drop_abandoned(&mut self, turn: &mut Turn<'_>) {
         let now_ms = turn.now.monotonic_ms;
         let is_old = |subscription: &Subscription| {
@@ -396,13 +398,13 @@ impl Topic {
         old.iter().for_each(|name| self.drop_unused(name, turn));
     }
 
-    /// A non-durable subscription goes with its last consumer.
+    /// Removes a non-durable subscription that has no consumers.
     pub(super) fn drop_unused(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         if !subscription.consumers().is_empty() || subscription.expected > 0 {
             return;
         }
-        // Nobody reads: the cache need not wait.
+        // Without consumers, the cache need not keep entries for this reader.
         self.ledger.forget_reader(subscription.reader);
         if !subscription.durable {
             let cursor = subscription.cursor;

@@ -1,7 +1,7 @@
-//! Holds a topic's traffic to the rates in force.
+//! Enforces a topic's rate limits.
 //!
-//! Publishing is held up at the doors, where the socket can wait: they are told the limits of each producer. Dispatching is held
-//! up here, one subscription at a time.
+//! Publishing is throttled in the listeners, which can stop reading the socket; they are sent each producer's limits.
+//! Dispatch is throttled here, per subscription.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::consuming::NewConsumer;
 use crate::outbound::Outgoing;
 use crate::subscription::Subscription;
 
-/// What a topic under limits keeps.
+/// The rate limiter state of a topic to which limits apply.
 pub(super) struct Throttling {
     publish: Arc<Limit>,
     dispatch: Arc<Limit>,
     subscribing: Attempts,
-    /// What its producers are under, as their doors have been told.
+    /// The limits for the topic's producers, as last sent to their listeners.
     of_producers: Arc<[Arc<Limit>]>,
 }
 
@@ -31,7 +31,7 @@ impl Default for Throttling {
     }
 }
 
-/// The rates in force for a topic: of its policies where they limit anything, else what the broker is set to.
+/// The effective rates of a topic: those of its policies where set, otherwise the broker's.
 #[derive(Debug, PartialEq)]
 struct InForce {
     publish: Rates,
@@ -42,7 +42,7 @@ struct InForce {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct DispatchRates {
     rates: Rates,
-    /// On top of what is published.
+    /// The rates are added to the current publish rate.
     is_relative: bool,
 }
 
@@ -68,7 +68,7 @@ impl InForce {
 }
 
 impl DispatchRates {
-    /// `default`: where no policy says anything.
+    /// `default` applies if there is no policy.
     fn of(policy: Option<DispatchRate>, default: Rates, config: &BrokerConfig) -> Self {
         match policy {
             Some(policy) => {
@@ -85,7 +85,7 @@ impl DispatchRates {
         Self::of(policies.dispatch_rate_of(name), config.rates.dispatch_per_subscription, config)
     }
 
-    /// `published`: messages and bytes a second.
+    /// Resolves relative rates. `published` is the publish rate in messages and bytes per second.
     fn with(self, published: (f64, f64)) -> Rates {
         let Rates { messages, bytes } = self.rates;
         match self.is_relative {
@@ -99,14 +99,15 @@ impl DispatchRates {
 }
 
 impl Turn<'_> {
-    /// As limits are kept.
+    /// The current monotonic time, in the form that rate limiters use.
     pub(super) fn time(&self) -> Duration {
         Duration::from_millis(self.now.monotonic_ms)
     }
 }
 
 impl Topic {
-    /// Puts in force what policies and settings say now. What is owed stays, and whoever rests longer than he now has to goes on.
+    /// Applies the current rate policies and settings. Accumulated debt is kept, and a client that is throttled for
+    /// longer than the new limits require is resumed.
     pub(super) fn set_rates(&mut self, turn: &mut Turn<'_>) {
         let in_force = InForce::of(&self.policies, &turn.env.config);
         let [all, group] = [&turn.env.limits, &self.group];
@@ -122,7 +123,7 @@ impl Topic {
         throttling.publish.set(turn.time(), in_force.publish);
         throttling.subscribing.set(in_force.subscribe);
         let mut limits: Vec<Arc<Limit>> = [&all.publish, &group.publish].into_iter().flatten().cloned().collect();
-        // It counts how often somebody had to wait, for whatever limit.
+        // The topic's own limit also counts how often producers were throttled, by whichever limit.
         if in_force.publish.is_limited() || !limits.is_empty() {
             limits.push(throttling.publish.clone());
         }
@@ -136,14 +137,14 @@ impl Topic {
         self.set_dispatch_rates(turn);
     }
 
-    /// The same for subscriptions alone: what is published has changed.
+    /// Updates only the dispatch rates, which may depend on the publish rate.
     pub(super) fn set_dispatch_rates(&mut self, turn: &mut Turn<'_>) {
         self.set_dispatch_rates_of(None, turn);
     }
 
-    /// Of one subscription, or of all.
+    /// Updates the dispatch rates of the subscription `only`, or of all if it is `None`.
     pub(super) fn set_dispatch_rates_of(&mut self, only: Option<&str>, turn: &mut Turn<'_>) {
-        // What is not kept cannot wait.
+        // A non-persistent topic cannot hold messages back.
         let Some(throttling) = self.throttling.as_ref().filter(|_| self.ledger.managed().is_some()) else { return };
         let now = turn.time();
         let in_force = InForce::of(&self.policies, &turn.env.config);
@@ -165,13 +166,13 @@ impl Topic {
         self.dirty = true;
     }
 
-    /// Of a producer that has just come.
+    /// Sends a new producer's rate limits to its listener.
     pub(super) fn tell_limits(&self, producer: u64, turn: &mut Turn<'_>) {
         let Some(throttling) = self.throttling.as_ref().filter(|own| !own.of_producers.is_empty()) else { return };
         if let Some(producer) = self.publishing.producers.get(&producer) {
             let limits = throttling.of_producers.clone();
             turn.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
-            // Before the client hears that it may send.
+            // The limits must arrive before the client is told that it may publish.
             turn.out.say_now(producer.slot);
         }
     }
@@ -181,7 +182,7 @@ impl Topic {
         self.throttling.as_ref().map_or(0, |throttling| throttling.publish.waits())
     }
 
-    /// Whether the consumer may subscribe once more.
+    /// Counts a subscribe attempt, and fails if the consumer exceeds the subscribe rate.
     pub(super) fn check_subscribe_rate(&mut self, who: &NewConsumer, turn: &Turn<'_>) -> Result<(), BrokerError> {
         let Some(throttling) = self.throttling.as_mut().filter(|_| self.ledger.managed().is_some()) else {
             return Ok(());
@@ -191,12 +192,12 @@ impl Topic {
             return Ok(());
         }
         tracing::warn!(topic = %self.name, subscription = %who.subscription, consumer = %who.name, address = %who.peer.address,
-            "a consumer subscribes too often");
+            "consumer rejected by the subscribe rate limit");
         let message = "Subscribe limited by subscribe rate limit per consumer.";
         Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))
     }
 
-    /// Asks for a call when the first subscription that rests may go on.
+    /// Requests a timer for when the first throttled subscription may continue.
     pub(super) fn call_for_rested(&mut self, turn: &Turn<'_>) {
         if self.throttling.is_some() {
             let now = turn.time();

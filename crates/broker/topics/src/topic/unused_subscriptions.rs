@@ -1,8 +1,8 @@
-//! Subscriptions that nobody uses: deleted with their backlog where the settings say so.
+//! Subscription expiry: deletes unused subscriptions, with their backlog, if the policies say so.
 //!
-//! Only time during which a broker had the topic open counts, by the monotonic clock: neither a clock that is set nor brokers that
-//! stand still over a weekend make a subscription old. How long it has been is kept with its cursor, or a topic that is opened anew
-//! would begin to count again.
+//! Only monotonic time during which a broker had the topic open counts, so neither a clock change nor brokers that are
+//! down over a weekend age a subscription. The elapsed time is stored with the cursor; otherwise the count would
+//! restart whenever the topic is reopened.
 
 use std::sync::Arc;
 
@@ -10,20 +10,24 @@ use managed_ledger::{CursorId, ManagedLedger};
 
 use super::{MAX_TICKS_APART, State, Topic, Turn};
 
-/// Numbers that are kept with a cursor: how long it has been unused, in milliseconds, and the entry of its mark-delete position then.
+/// The cursor properties for how long it has been unused, in milliseconds, and for the entry id of its mark-delete
+/// position at that time.
 const UNUSED: &str = "hulse.unused-ms";
 const ENTRY: &str = "hulse.unused-entry";
 
-/// There is a look at every tick. When more than this has passed the process stood still, and nobody could come.
+/// Subscriptions are checked at every tick. A longer gap than this means that the process was paused and no consumer
+/// could connect.
 const LONGEST_MS: u64 = (MAX_TICKS_APART as u64 + 4) * 1000;
 
-/// What such a time counts for.
+/// The time that such a pause counts for.
 const STANDSTILL_MS: u64 = 5000;
 
-/// The same of the original: a subscription that other clusters have, too.
+/// Pulsar's cursor property that marks a subscription as replicated to other clusters.
 const REPLICATED: &str = "pulsar.replicated.subscription";
 
-/// Whether a subscription is used. Invariant: one that has consumers is `Used`, from the moment at which the first one joins.
+/// Whether a subscription is in use.
+///
+/// Invariant: a subscription with consumers is `Used` from the moment the first one joins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Use {
     /// The topic has just been opened.
@@ -31,16 +35,16 @@ pub(crate) enum Use {
     Unknown,
     Used,
     Unused {
-        /// For how long, at the last look.
+        /// How long the subscription had been unused at the last check.
         unused_ms: u64,
-        /// When that was, in monotonic milliseconds.
+        /// The time of the last check, in monotonic milliseconds.
         looked_ms: u64,
-        /// Something of that stands with the cursor.
+        /// An [`UnusedRecord`] is stored with the cursor.
         is_noted: bool,
     },
 }
 
-/// What is kept with a cursor.
+/// The unused time as stored in the cursor's properties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Note {
     unused_ms: u64,
@@ -56,7 +60,8 @@ enum Step {
 }
 
 impl Use {
-    /// Somebody uses it. `kept`: with the cursor; asked for after the topic has been opened.
+    /// Marks the subscription as used. `kept` reads the cursor's record; it is called only the first time after the
+    /// topic is opened.
     fn begin(&mut self, kept: impl FnOnce() -> Option<Note>) -> Step {
         let is_noted = match *self {
             Use::Used => false,
@@ -67,13 +72,13 @@ impl Use {
         if is_noted { Step::Erase } else { Step::Nothing }
     }
 
-    /// A second has passed, and nobody uses it. `now_ms`: monotonic. `limit_ms`: given when it is time to look for what is to be
-    /// deleted.
+    /// Records a tick during which the subscription is unused. `now_ms` is monotonic time. `limit_ms` is the expiration
+    /// time, and is given only when an expiry check is due.
     fn rest(&mut self, entry: i64, kept: impl FnOnce() -> Option<Note>, now_ms: u64, limit_ms: Option<u64>) -> Step {
         let (unused_ms, is_noted) = match *self {
             Use::Unknown => match kept() {
                 Some(note) if note.entry == entry => (note.unused_ms, true),
-                // Acknowledged since: a broker that knows nothing of the note has had consumers.
+                // The cursor has moved since, so a broker that does not know the record has served consumers.
                 note => (0, note.is_some()),
             },
             Use::Used => (0, false),
@@ -93,7 +98,7 @@ impl Use {
 }
 
 impl Topic {
-    /// A consumer has joined. It may have left before the next second.
+    /// Records that a consumer has joined, because it may leave again before the next tick.
     pub(super) fn note_use(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name).filter(|subscription| subscription.durable)
         else {
@@ -136,8 +141,8 @@ impl Topic {
             }
         }
         for name in expired {
-            tracing::info!(topic = %self.name, subscription = %name, "nobody uses the subscription: deleting it");
-            // Nobody waits for that.
+            tracing::info!(topic = %self.name, subscription = %name, "deleting the unused subscription (subscriptionExpirationTimeMinutes)");
+            // The result is ignored.
             let (reply, _) = tokio::sync::oneshot::channel();
             self.delete_cursor(&name, reply, turn);
         }
@@ -171,10 +176,18 @@ fn is_replicated(ledger: &ManagedLedger, cursor: CursorId) -> bool {
 mod tests {
     use super::*;
 
-    /// Times are seconds. `u`: used; `.`: unused; `!`: unused, and it is time to look for what has been so for 10; `o`: the topic is opened
-    /// anew, by a process whose clock begins at 0. Each of these takes a second. `j`: a consumer joins and leaves within the second; `a`:
-    /// something is acknowledged by another broker, or expires; `s`: the process stands still for a day. Seen: `w3` that it has been unused for 3 is written down; `e` that is
-    /// erased; `d` the subscription is deleted.
+    /// Runs a script with one letter per event. Times are in seconds.
+    ///
+    /// - `u`: used for a second.
+    /// - `.`: unused for a second.
+    /// - `!`: unused for a second, with an expiry check against a limit of 10.
+    /// - `o`: the topic is reopened by a process whose clock starts at 0; this takes a second.
+    /// - `j`: a consumer joins and leaves within the second.
+    /// - `a`: a message is acknowledged through another broker, or expires.
+    /// - `s`: the process pauses for a day.
+    ///
+    /// In `expected`, `w3` means that an unused time of 3 is recorded, `e` that the record is erased, and `d` that the
+    /// subscription is deleted.
     fn check(input: &str, expected: &str) {
         let (mut state, mut kept, mut entry, mut second) = (Use::default(), None, 7, 0);
         let mut seen = Vec::new();
@@ -221,7 +234,7 @@ mod tests {
         check("u.........!", "w9");
         check("u.........u.........!", "w9");
         check("u....!....!", "w4 w9");
-        // Since it was opened, as far as is known.
+        // Without a record, the time counts from when the topic was opened.
         check("..........!", "d");
     }
 
@@ -236,7 +249,7 @@ mod tests {
     fn a_short_visit_is_use() {
         check("u.....j.....!", "w5");
         check("u....!j.....!", "w4 e w5");
-        // Before the first look of a topic that was opened anew.
+        // The consumer joins before the first check of a reopened topic.
         check("u........!oj...!", "w8 e w3");
     }
 
@@ -246,12 +259,12 @@ mod tests {
         check("u....!o.....!.!", "w4 w9 d");
         check("u....!o..u...!", "w4 e w3");
         check("u...s!!!!", "w7 w8 w9 d");
-        // Who left shortly before that may come back.
+        // A consumer that left shortly before the reopening may come back.
         check("u....o......!", "w6");
-        // Who has consumed elsewhere, too.
+        // So may one that has consumed through another broker.
         check("u....!oa....!", "w4 w4");
         check("u....!oa..u", "w4 e");
-        // What expires by itself means no consumer.
+        // Message expiry does not count as consumer activity.
         check("u....!a.!o...!", "w4 w6 w9");
         check("u....!ou", "w4 e");
     }

@@ -1,11 +1,16 @@
-//! Compaction: of every key only the newest message is kept in a ledger beside the topic, for consumers that want no more.
+//! Topic compaction: keeps the latest message of each key in a separate ledger, for consumers that read compacted.
 //!
-//! Its cursor `__compaction` stands where that ledger ends, and its properties name the ledger, as in the original. They also name
-//! every ledger that is being written or not needed any more, before it is one: so none is left behind, whenever this ends.
-//! [`crate::chores`] does the work, [`reading`] says what consumers read.
+//! As in Pulsar, the `__compaction` cursor stands at the end of the compacted range and its properties reference the
+//! compacted ledger. They also list every ledger that is being written or is obsolete, before it enters that state, so
+//! a crash at any point leaks no ledger. [`crate::background_tasks`] does the work, and [`reading`] decides what
+//! consumers read.
 //!
-//! In order: an id is drawn, and written down as one of a ledger that goes. The ledger is written. It becomes the compacted one, and the
-//! one before it goes. Only when that is durable the cursor moves, which lets the topic be trimmed.
+//! The steps are:
+//!
+//! 1. A ledger id is allocated and recorded as obsolete.
+//! 2. The ledger is written.
+//! 3. It is recorded as the compacted ledger, and its predecessor as obsolete.
+//! 4. Once that is durable, the cursor moves, which allows the topic to be trimmed.
 
 mod reading;
 
@@ -34,23 +39,24 @@ use self::reading::Asking;
 pub(crate) use self::reading::ReadsCompacted;
 pub(in crate::topic) use self::reading::Source;
 
-/// The original's name.
+/// The name of the compaction cursor, as in Pulsar.
 pub(in crate::topic) const CURSOR: &str = "__compaction";
 
-/// The cursor's property that names the compacted ledger, in the original's words.
+/// The cursor property that holds the compacted ledger's id, as in Pulsar.
 const LEDGER: &str = "CompactedTopicLedger";
 
-/// What the names of properties begin with that name ledgers which are to be deleted. Only ours.
+/// The prefix of the cursor properties that list ledgers to delete. This is a Hulse extension.
 const OBSOLETE: &str = "hulse.obsoleteLedger.";
 
+/// The compaction state of a topic.
 pub(in crate::topic) struct Compaction {
     cursor: SystemCursor,
     step: Step,
-    /// Somebody has asked for it, and it has not come to its end.
+    /// A compaction has been requested and has not finished.
     is_wanted: bool,
     latest: Latest,
     obsolete: Vec<Obsolete>,
-    /// Who wants to know the last message before the compacted ledger has been opened.
+    /// Last-message-id requests that wait for the compacted ledger to be opened.
     asking: Vec<Asking>,
     outcome: CompactionStatus,
     stats: CompactionStats,
@@ -61,31 +67,31 @@ pub(in crate::topic) struct Compaction {
 
 enum Step {
     Idle,
-    /// An id for the next ledger is being drawn.
+    /// An id for the new ledger is being allocated.
     Drawing,
-    /// It is being written down.
+    /// The id is being recorded in the cursor.
     Announcing(LedgerId),
-    Writing(LedgerId, #[expect(dead_code, reason = "its end is the news")] Waiter),
-    /// The cursor is told to name it.
+    Writing(LedgerId, #[expect(dead_code, reason = "it is held only to cancel the job when dropped")] Waiter),
+    /// The cursor is being updated to reference the new ledger.
     Storing(Compacted),
 }
 
-/// The compacted ledger that the cursor names.
+/// The state of the compacted ledger that the cursor references.
 enum Latest {
     None,
     Opening(LedgerId),
     Open(Arc<Compacted>),
-    /// It is tried again.
+    /// Opening the ledger failed and will be retried.
     Unreadable {
         ledger: LedgerId,
         error: String,
     },
 }
 
-/// A ledger that goes.
+/// A ledger that is to be deleted.
 struct Obsolete {
     ledger: LedgerId,
-    /// There may still be consumers who read it.
+    /// Shared with the subscriptions that may still be reading the ledger.
     held: Option<Arc<Compacted>>,
     is_going: bool,
 }
@@ -135,7 +141,7 @@ impl Compaction {
         }
     }
 
-    /// Ledgers that go with the topic.
+    /// The ledgers to delete with the topic.
     pub(in crate::topic) fn ledgers(&self) -> Vec<LedgerId> {
         self.latest_ledger().into_iter().chain(self.obsolete.iter().map(|one| one.ledger)).collect()
     }
@@ -148,13 +154,13 @@ impl Compaction {
         }
     }
 
-    /// With `ledger` as the compacted one.
+    /// The cursor properties with `ledger` as the compacted ledger.
     fn properties(&self, ledger: Option<LedgerId>) -> Vec<(String, i64)> {
         let obsolete = self.obsolete.iter().map(|one| (format!("{OBSOLETE}{}", one.ledger), one.ledger.0));
         ledger.map(|ledger| (LEDGER.to_owned(), ledger.0)).into_iter().chain(obsolete).collect()
     }
 
-    /// What lies behind this is only in the log.
+    /// The last compacted position. Later entries exist only in the log.
     fn end(&self) -> Position {
         match &self.latest {
             Latest::Open(compacted) => compacted.end,
@@ -179,7 +185,7 @@ impl Compaction {
         self.stats.last_compaction_duration_time_in_mills = now.unix_ms.saturating_sub(self.started_ms);
     }
 
-    /// Sends for what nobody reads any more.
+    /// Starts deleting the obsolete ledgers that are no longer read.
     fn delete_obsolete(&mut self, chores: &mut Vec<Chore>) {
         let being_written = match &self.step {
             Step::Announcing(ledger) | Step::Writing(ledger, _) => Some(*ledger),
@@ -202,7 +208,7 @@ impl Topic {
         self.ledger.managed().and_then(|ledger| ledger.cursor_named(CURSOR))
     }
 
-    /// The topic has been opened.
+    /// Loads the compaction state from the cursor when the topic is opened.
     pub(in crate::topic) fn open_compaction(&mut self, turn: &mut Turn<'_>) {
         if let Some(cursor) = self.compaction_cursor()
             && let Some(stats) = self.ledger.cursor_stats(cursor, 0)
@@ -222,23 +228,23 @@ impl Topic {
         self.settle_compaction(turn);
     }
 
-    /// What is being written is not needed: the next owner of the topic deletes it.
+    /// Cancels a running compaction. The topic's next owner deletes the unfinished ledger.
     pub(in crate::topic) fn stop_compaction(&mut self) {
         let Some(compaction) = self.followers.compaction.if_used() else { return };
         compaction.step = Step::Idle;
         compaction.is_wanted = false;
-        // Who waits learns from the dropped reply.
+        // Waiting callers see the dropped reply.
         compaction.asking.clear();
     }
 
-    /// It has not been compacted, and no policy or request says that it shall be.
+    /// Whether the topic has never been compacted and no policy or request asks for compaction.
     fn is_left_uncompacted(&mut self) -> bool {
         self.followers.compaction.if_used().is_none() && self.compaction_threshold().is_none()
     }
 
-    /// `None`: it is compacted only when somebody asks for it.
+    /// The uncompacted bytes above which compaction starts; `None` if it runs only on request.
     fn compaction_threshold(&self) -> Option<u64> {
-        // Those of the system are compacted whenever something has come.
+        // System topics are compacted whenever they have new entries.
         let threshold = self.policies.compaction_threshold_bytes.or(is_system(&self.name).then_some(0));
         threshold.filter(|_| self.ledger.managed().is_some() && !is_coordinator_log(&self.name))
     }
@@ -268,8 +274,8 @@ impl Topic {
         if *is_wanted { CompactionStatus::Running } else { outcome.clone() }
     }
 
-    /// Begins what is wanted, unless it is under way. The cursor is there before there is anything to compact, so that nothing is
-    /// trimmed unseen.
+    /// Starts the next step of a requested compaction, unless one is running. The cursor is created before there is
+    /// anything to compact, so that no entry is trimmed before it is compacted.
     pub(in crate::topic) fn settle_compaction(&mut self, turn: &mut Turn<'_>) {
         if self.is_left_uncompacted() {
             return;
@@ -291,18 +297,18 @@ impl Topic {
             }
             (Some(_), Latest::None | Latest::Open(_)) if compaction.is_wanted => {
                 if self.ledger.managed().is_some_and(|log| stretches(log, compaction.end()).is_empty()) {
-                    // Nothing has come since.
+                    // There are no new entries since the last compaction.
                     return compaction.succeeded(turn.now);
                 }
                 compaction.step = Step::Drawing;
                 turn.chores.push(Chore::DrawId);
             }
-            // It goes on when the compacted ledger is open; or nobody wants anything.
+            // Either the compacted ledger is still being opened, or no compaction is requested.
             (None | Some(_), _) => {}
         }
     }
 
-    /// The cursor was created or written, or not.
+    /// Handles the result of creating or writing the compaction cursor.
     pub(in crate::topic) fn compaction_done(
         &mut self,
         token: u64,
@@ -322,8 +328,8 @@ impl Topic {
                 self.settle_compaction(turn);
             }
             (Step::Storing(_), Err(_)) | (_, Err(CursorError::Exists { .. })) => {
-                // Nobody knows which ledger is named now, or there is a cursor left by an attempt whose outcome was unknown. It is
-                // found when the topic opens again.
+                // It is unknown which ledger the cursor references, or an attempt with an unknown outcome left a cursor
+                // behind. Reopening the topic finds out.
                 let (closed, _) = tokio::sync::oneshot::channel();
                 self.close(closed, turn);
             }
@@ -336,12 +342,12 @@ impl Topic {
 
     fn compaction_failed(&mut self, error: &dyn std::error::Error, turn: &mut Turn<'_>) {
         let error = Chain(error).to_string();
-        tracing::warn!(topic = %self.name, error, "cannot compact the topic: it stays as it is");
+        tracing::warn!(topic = %self.name, error, "cannot compact the topic; it is left unchanged");
         self.followers.compaction.failed(error, turn.now);
         self.followers.compaction.delete_obsolete(turn.chores);
     }
 
-    /// Sends for the new ledger, whose id is written down.
+    /// Starts writing the new ledger, whose id is now recorded.
     fn write_compacted(&mut self, ledger: LedgerId, turn: &mut Turn<'_>) {
         let config = &turn.env.config;
         let compaction = &mut *self.followers.compaction;
@@ -371,7 +377,7 @@ impl Topic {
         compaction.step = Step::Writing(ledger, waiter);
     }
 
-    /// The cursor names the new ledger, and that is durable.
+    /// Finishes a compaction once the cursor durably references the new ledger.
     fn compacted(&mut self, compacted: Compacted, turn: &mut Turn<'_>) {
         let compaction = &mut *self.followers.compaction;
         let (ledger, entries) = (compacted.ledger, compacted.last.0 + 1);
@@ -383,7 +389,8 @@ impl Topic {
         self.let_compacted_go(turn);
     }
 
-    /// The compacted ledger is open, and durably named: what is in there may be trimmed.
+    /// Moves the cursor to the end of the open, durably referenced compacted ledger, which allows those entries to be
+    /// trimmed.
     fn let_compacted_go(&mut self, turn: &mut Turn<'_>) {
         if let Some(cursor) = self.compaction_cursor() {
             let ack = Ack::Cumulative { position: self.followers.compaction.end(), remaining: Vec::new() };
@@ -391,9 +398,9 @@ impl Topic {
         }
     }
 
-    /// The topic is about to be truncated.
+    /// Moves the compaction cursor forward because the topic is about to be truncated.
     pub(in crate::topic) fn skip_uncompacted(&mut self, reply: Reply<()>, turn: &mut Turn<'_>) {
-        // The last ledger stays, and its messages count.
+        // The last ledger is kept, so its messages must still be compacted.
         let ledgers = self.ledger.stats().ledgers;
         let (Some(cursor), [.., closed, _]) = (self.compaction_cursor(), &ledgers[..]) else {
             return drop(reply.send(Ok(())));
@@ -409,12 +416,12 @@ impl Topic {
             return self.delay_done(*done, turn);
         }
         if !self.is_staying() {
-            // Whatever was written is named by the cursor as a ledger that goes.
+            // The cursor already lists any ledger that was written as obsolete.
             return;
         }
         let compaction = &mut *self.followers.compaction;
         match (done, &compaction.step) {
-            (ChoreDone::Delays(_), _) => unreachable!("it is no matter of compaction"),
+            (ChoreDone::Delays(_), _) => unreachable!("delay results are handled above"),
             (ChoreDone::IdDrawn(Ok(ledger)), Step::Drawing) => {
                 compaction.step = Step::Announcing(ledger);
                 compaction.obsolete.push(Obsolete { ledger, held: None, is_going: false });
@@ -433,12 +440,12 @@ impl Topic {
             }
             (ChoreDone::IdDrawn(Err(error)), Step::Drawing) => self.compaction_failed(&error, turn),
             (ChoreDone::Compacted(Err(error)), Step::Writing(..)) => self.compaction_failed(&error, turn),
-            // Of one that has been given up. Its ledger is named as one that goes.
+            // The result of a cancelled compaction. Its ledger is already listed as obsolete.
             (ChoreDone::IdDrawn(_) | ChoreDone::Compacted(_), _) => {}
             (ChoreDone::Opened { ledger, result: Ok(compacted) }, _) => {
                 debug_assert_eq!(ledger, compacted.ledger);
                 compaction.latest = Latest::Open(Arc::new(compacted));
-                // The owner before may not have come to that.
+                // The previous owner may not have got as far as moving the cursor.
                 self.let_compacted_go(turn);
                 self.compaction_opened(turn);
             }
@@ -452,7 +459,7 @@ impl Topic {
             (ChoreDone::Read { reader, from, result }, _) => self.compacted_read(reader, from, result, turn),
             (ChoreDone::Deleted { ledger, result: Ok(()) }, _) => {
                 compaction.obsolete.retain(|one| one.ledger != ledger);
-                // Not while something else is being written that names it, too.
+                // Skip this while another write of the cursor, which also lists the ledger, is in flight.
                 if !compaction.cursor.is_busy() {
                     let properties = compaction.properties(compaction.latest_ledger());
                     if let Some(cursor) = self.compaction_cursor()
@@ -517,7 +524,7 @@ impl Topic {
     }
 }
 
-/// All confirmed entries behind a position.
+/// The ranges of all confirmed entries after a position.
 fn stretches(log: &ManagedLedger, behind: Position) -> Vec<Stretch> {
     let parts = log.stats().ledgers;
     let stretch = |part: &managed_ledger::LedgerStats| {

@@ -1,8 +1,9 @@
-//! What is stored already is not stored again, where the namespace wants that.
+//! Message deduplication: where it is enabled, a message that is already stored is not stored again.
 //!
-//! [`sequences`] decides, [`publishing`] asks it, [`remainder`] takes batches apart that are stored in part. What it knows lies in the cursor `pulsar.dedup`, in the original's form: its
-//! properties are the highest sequence id of each producer, and the entries behind its position are read again when the topic
-//! opens ([`cursor`]). Until then no producer is let in.
+//! [`sequences`] makes the decision, [`publishing`] applies it to publishes, and [`remainder`] splits batches that are
+//! partly stored. The state is kept in the `pulsar.dedup` cursor in Pulsar's format: its properties are the highest
+//! sequence id of each producer, and the entries after its position are replayed when the topic opens ([`cursor`]). No
+//! producer is admitted until then.
 
 mod cursor;
 mod publishing;
@@ -25,42 +26,42 @@ use crate::topic::owners::Owner;
 use crate::topic::rates::Window;
 use crate::topic::subscriptions::Joining;
 
-/// The original's name.
+/// The name of the deduplication cursor, as in Pulsar.
 pub(in crate::topic) const CURSOR: &str = "pulsar.dedup";
 
-/// Of a topic whose namespace wants it, or that has something left from when it did.
+/// The deduplication state of a topic that has deduplication enabled, or that still has its cursor.
 pub(in crate::topic) struct Deduplication {
     step: Step,
     sequences: Sequences,
-    /// The last entry that `sequences` tells of.
+    /// The last entry that `sequences` covers.
     end: Position,
-    /// Stored since the last snapshot.
+    /// The number of entries stored since the last snapshot.
     entries: u64,
     cursor: SystemCursor,
-    /// Where the snapshot was taken that is being written.
+    /// The position of the snapshot being written.
     snapshot: Position,
     snapshot_taken_ms: u64,
     snapshot_window: Window,
     forgetting_window: Window,
     backoff: Backoff,
-    /// Producers that want in before it is known what is stored of them.
+    /// Producers that wait until their last stored sequence id is known.
     waiting: Vec<Joining>,
 }
 
 enum Step {
-    /// The cursor is being created; meanwhile producers that were there before go on.
+    /// The cursor is being created. Producers that are already connected keep publishing.
     Creating,
-    /// Entries behind the snapshot are being read. There are no producers.
+    /// The entries after the snapshot are being replayed. No producer is connected.
     Reading(Along),
     On,
-    /// One of those did not work. It is tried again; producers that come before that hear why.
+    /// Creating or reading failed and will be retried. Until then, new producers get this error.
     Failed(BrokerError),
-    /// It is not wanted any more, and the cursor goes.
+    /// Deduplication has been disabled, and the cursor is being deleted.
     Removing,
 }
 
 impl Deduplication {
-    /// Nothing is known but what comes after `end`.
+    /// Creates an empty state that will cover only the entries after `end`.
     fn new(step: Step, end: Position, turn: &Turn<'_>) -> Self {
         let now_ms = turn.now.monotonic_ms;
         Self {
@@ -78,7 +79,7 @@ impl Deduplication {
         }
     }
 
-    /// As in statistics.
+    /// The `deduplicationStatus` in statistics.
     pub(in crate::topic) fn status(&self) -> &'static str {
         match self.step {
             Step::Creating | Step::Reading(_) => "Recovering",
@@ -114,7 +115,8 @@ impl Deduplication {
     }
 }
 
-/// `None`: the entry does not say what is in it, or came over REST, so that it can be no duplicate.
+/// Calls `what` with the entry's sequence ids. Returns `None` if the entry cannot be a duplicate: it has no readable
+/// ids or was published over REST.
 fn look_at<T>(payload: Bytes, what: impl FnOnce(&Numbered<'_>) -> T) -> Option<T> {
     let block = PayloadBlock::parse(payload).ok()?;
     let metadata = MetadataPeek::parse(block.metadata().ok()?).ok()?;

@@ -1,11 +1,13 @@
-//! Which messages of transactions may be seen: those that are committed.
+//! The transaction buffer of a topic: decides which transactional messages are visible, which are the committed ones.
 //!
-//! A [`Buffer`] decides. To tell what became of a message it must know everything behind it, so from the first transaction
-//! that a topic meets one reads along with its log. When somebody comes upon an earlier message, a second one reads from there, and takes the
-//! place of the first at the end of the log: so long only those wait who read that far back. A topic without transactions pays nothing.
+//! A [`Buffer`] makes the decision. To know a message's outcome it must have seen everything after that message, so one
+//! buffer follows the log from the first transaction that the topic encounters. When a reader reaches an earlier
+//! message, a second buffer reads from there and replaces the first when it reaches the end of the log. Meanwhile only
+//! the readers that far back wait. A topic without transactions pays nothing.
 //!
-//! What is open nobody may have come upon when the topic is opened. So while it has transactions, the property [`OPEN_FROM`] says where
-//! reading is to begin. Only the last message and statistics depend on it, never what consumers get.
+//! A reopened topic may have open transactions that no reader has encountered. So while it has transactions, the
+//! [`OPEN_FROM`] property says where reading must begin. Only the last message id and statistics depend on that
+//! property; what consumers receive never does.
 
 mod stretch;
 
@@ -27,53 +29,55 @@ use crate::stats::{BufferStats, TransactionCounts};
 use crate::topic::owners::Owner;
 use crate::topic::{Topic, TopicLog, Turn};
 
-/// The property of the managed ledger that names a position, as `ledger:entry`, before which no transaction is open. Only ours.
+/// The managed ledger property with a position (`ledger:entry`) before which no transaction is open. This is a Hulse
+/// extension.
 pub(in crate::topic) const OPEN_FROM: &str = "hulse.open-transactions-from";
 
-/// How often that is moved on, or removed.
+/// How often [`OPEN_FROM`] is advanced or removed.
 const NOTE_MS: u64 = 10_000;
 
-/// Of a topic in which somebody has come upon a transaction.
+/// The transaction state of a topic in which a transaction has been encountered.
 pub(in crate::topic) struct Transactions {
-    /// Decides what may be written.
+    /// The scan that follows the end of the log. It decides what may be written.
     recent: Stretch,
-    /// Begins before that one.
+    /// A scan that starts before `recent`.
     earlier: Option<Box<Stretch>>,
-    /// What [`OPEN_FROM`] says, and when that was looked at, by the monotonic clock.
+    /// The value of [`OPEN_FROM`], and the monotonic time at which it was last checked.
     noted: Option<(Position, u64)>,
-    /// Somebody has published in a transaction since.
+    /// A transactional message has been published since that check.
     is_in_use: bool,
     committed: u64,
-    /// On their way to the log.
+    /// The markers being written, with their tokens.
     markers: Vec<(u64, TxnId, Outcome)>,
-    /// They wait for a marker.
+    /// The end-transaction requests that wait for a marker.
     ending: Vec<(TxnId, Reply<()>)>,
 }
 
+/// A request that is answered when a scan has reached the end of the log.
 pub(in crate::topic) enum Asking {
     LastMessage { subscription: Option<Arc<str>>, reply: Reply<LastMessageId> },
     Stats { about: Option<TxnId>, reply: Reply<BufferStats> },
 }
 
-/// What a reader does with a message.
+/// Whether a transactional message may be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::topic) enum Fate {
     Committed,
-    /// It is as if there were no such message.
+    /// The message is skipped as if it did not exist.
     Aborted,
-    /// Its reader waits, and hears when that changes.
+    /// The transaction is open. The reader waits and is resumed when that changes.
     Open,
-    /// The same, as long as the log behind it is being read.
+    /// The log after the message is still being read. The reader waits as for `Open`.
     Unknown,
 }
 
-/// What is to become of an entry whose metadata name a transaction.
+/// Returns the visibility of an entry whose metadata names a transaction.
 pub(in crate::topic) fn fate(transactions: &mut Option<Box<Transactions>>, log: &TopicLog, entry: &Entry) -> Fate {
     let Some(Role::Message(id)) = role_of(&entry.data) else { return Fate::Committed };
     known(transactions, log).stretch_with(entry.position).fate(id, entry.position)
 }
 
-/// From now on, at the latest.
+/// Returns the topic's transaction state, and starts tracking at the end of the log if there is none.
 fn known<'a>(transactions: &'a mut Option<Box<Transactions>>, log: &TopicLog) -> &'a mut Transactions {
     transactions.get_or_insert_with(|| Transactions::from(log.last_confirmed().next_entry()))
 }
@@ -91,7 +95,7 @@ impl Transactions {
         })
     }
 
-    /// One that begins there at the latest.
+    /// Returns a scan that starts at or before `position`, starting or restarting one if necessary.
     fn stretch_with(&mut self, position: Position) -> &mut Stretch {
         if position >= self.recent.from {
             return &mut self.recent;
@@ -108,24 +112,24 @@ impl Transactions {
         std::iter::once(&mut self.recent).chain(self.earlier.as_deref_mut())
     }
 
-    /// Whether reading began there, or before.
+    /// Whether a scan starts at or before `position`.
     pub(in crate::topic) fn reaches(&self, position: Position) -> bool {
         self.earlier.as_deref().unwrap_or(&self.recent).from <= position
     }
 }
 
-/// A position as the cores of transactions know it.
+/// Converts a position to the type that the `transactions` crate uses.
 pub fn place(position: Position) -> transactions::Position {
     transactions::Position::new(position.ledger.0, position.entry.0)
 }
 
-/// The inverse of [`place`].
+/// The inverse of [`to_txn_position`].
 pub fn position_of(place: transactions::Position) -> Position {
     Position::new(place.ledger, place.entry)
 }
 
 impl Topic {
-    /// The topic has been opened.
+    /// Starts recovering the open transactions when the topic is opened.
     pub(in crate::topic) fn open_transactions(&mut self, turn: &mut Turn<'_>) {
         self.followers.recovered_ms = (turn.now.unix_ms, turn.now.unix_ms);
         let Some((ledger, entry)) = self.ledger.property(OPEN_FROM).and_then(|text| text.split_once(':')) else {
@@ -138,12 +142,12 @@ impl Topic {
         self.dirty = true;
     }
 
-    /// Sees to it that reading begins there at the latest.
+    /// Ensures that a scan starts at or before `from`.
     pub(in crate::topic) fn know_transactions_from(&mut self, from: Position) {
         known(&mut self.followers.transactions, &self.ledger).stretch_with(from);
     }
 
-    /// Reads on, in a topic that has transactions.
+    /// Advances the scans, if the topic has transactions.
     pub(in crate::topic) fn read_transactions(&mut self, turn: &mut Turn<'_>) {
         let Some(known) = &mut self.followers.transactions else { return };
         let mut has_news = false;
@@ -170,7 +174,7 @@ impl Topic {
         }
         known.recent.buffer.trimmed(self.ledger.start().ledger.0);
         let asking = std::mem::take(&mut known.recent.asking);
-        // Now: an answer may have the log read anew, and half-way everything looks open.
+        // Do this first: answering a query may restart a scan, and in mid-scan all transactions look open.
         self.abort_forsaken(turn);
         for asking in asking {
             match asking {
@@ -180,19 +184,19 @@ impl Topic {
         }
     }
 
-    /// Reads on. Whether all reading has come to the end of the log, or there is nothing to know.
+    /// Advances the scans. Returns whether all have reached the end of the log, which is true if there are none.
     fn knows_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
         self.knows_recent_transactions(turn)
             && self.followers.transactions.as_ref().is_none_or(|known| known.earlier.is_none())
     }
 
-    /// The same without what is read for those who have looked further back.
+    /// Like [`Self::catch_up_all_scans`], but does not wait for the earlier scan.
     pub(in crate::topic) fn knows_recent_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
         self.read_transactions(turn);
         self.followers.transactions.as_ref().is_none_or(|known| known.recent.is_at_end())
     }
 
-    /// The answer to a read that had to wait.
+    /// Handles the result of a scan's asynchronous read.
     pub(in crate::topic) fn transactions_read(
         &mut self,
         reader: u64,
@@ -226,12 +230,12 @@ impl Topic {
         let before = std::mem::replace(&mut known.noted, from.map(|from| (from, turn.now.monotonic_ms)));
         if before.map(|(before, _)| before) != from {
             let change = (OPEN_FROM.to_owned(), from.map(|from| from.to_string()));
-            // Nobody waits for it.
+            // The result is ignored.
             self.change_properties(vec![change], oneshot::channel().0, turn);
         }
     }
 
-    /// These are the oldest transactions that their coordinators have.
+    /// Ends the transactions older than `oldest`, which lists the oldest live transaction of each coordinator.
     pub(crate) fn end_transactions_before(&mut self, oldest: &Arc<[TxnId]>, turn: &mut Turn<'_>) {
         if !self.is_staying() {
             return;
@@ -250,12 +254,12 @@ impl Topic {
         self.followers.transactions.as_ref()?.recent.buffer.first_open().map(position_of)
     }
 
-    /// Where those have to stop who want to see committed messages only, as far as that is known.
+    /// The last position before the first known open transaction, where reading of committed messages must stop.
     fn last_readable(&self) -> Position {
         self.first_open().map_or_else(|| self.ledger.last_confirmed(), |first| self.ledger.preceding(first))
     }
 
-    /// Consumers get nothing that lies behind it.
+    /// An upper bound for the position of the last message that consumers can receive.
     pub(in crate::topic) fn last_possible_message(&self) -> Position {
         let Some(known) = &self.followers.transactions else { return self.ledger.last_confirmed() };
         let unread = || self.ledger.preceding(self.ledger.at_or_after(known.recent.from));
@@ -265,7 +269,7 @@ impl Topic {
     /// The entries of a backlog that no open transaction holds back.
     pub(in crate::topic) fn readable_backlog(&self, cursor: CursorId) -> u64 {
         let all = self.ledger.backlog_entries(cursor);
-        // Half-way through the log transactions look open that are not. And a cursor may have been moved behind one that is.
+        // In mid-scan, finished transactions look open. Also, the cursor may have been moved past an open one.
         let is_sure = self.followers.transactions.as_ref().is_some_and(|known| known.recent.is_at_end());
         let first = self.first_open().filter(|first| is_sure && !self.ledger.is_acked(cursor, *first));
         let hidden = first.zip(self.ledger.managed()).map_or(0, |(first, log)| log.entries_behind(first) + 1);
@@ -312,7 +316,7 @@ impl Topic {
         })));
     }
 
-    /// Answers as soon as the reading that comes nearest to beginning at `from` has come to the end of the log.
+    /// Defers a query until the scan that starts nearest to `from` has reached the end of the log.
     pub(in crate::topic) fn wait_for_transactions(&mut self, asking: Asking, from: Position, turn: &mut Turn<'_>) {
         if let Some(known) = &mut self.followers.transactions {
             let earlier = known.earlier.as_deref_mut().filter(|_| from < known.recent.from);
@@ -321,7 +325,8 @@ impl Topic {
         self.read_transactions(turn);
     }
 
-    /// Whether a message of a transaction may be stored: not if that has ended. Then its producer is told in its turn.
+    /// Whether a transactional message may be stored. If not, for example because its transaction has ended, the
+    /// producer gets an error in order.
     pub(in crate::topic) fn admits(&mut self, id: TxnId, key: u64, publish: &Publish, turn: &mut Turn<'_>) -> bool {
         let why = if self.ledger.managed().is_none() {
             format!("topic {} is non-persistent: it takes part in no transactions", self.name)
@@ -344,7 +349,8 @@ impl Topic {
         false
     }
 
-    /// Ends a transaction here. Answers when that is durable. `oldest`: the oldest one that its coordinator still has.
+    /// Ends a transaction on this topic and replies when that is durable. `oldest` is the oldest live transaction of
+    /// its coordinator.
     pub(in crate::topic) fn end_transaction(
         &mut self,
         id: TxnId,
@@ -360,11 +366,11 @@ impl Topic {
                 self.write_marker(id, outcome, turn);
             }
             Ending::Wait if known.markers.iter().any(|(_, other, _)| *other == id) => known.ending.push((id, reply)),
-            // The marker is durable, and may not have been read yet.
+            // The marker is durable but may not have been scanned yet.
             Ending::Wait | Ending::Done => drop(reply.send(Ok(()))),
             Ending::Contradicts => {
-                let message = format!("transaction {id} has ended the other way in topic {}", self.name);
-                tracing::error!(topic = %self.name, %id, ?outcome, "a transaction that has ended is to end the other way: refused");
+                let message = format!("transaction {id} has already ended with the opposite outcome in topic {}", self.name);
+                tracing::error!(topic = %self.name, %id, ?outcome, "rejected a request to end a transaction that has already ended with the opposite outcome");
                 drop(reply.send(Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))));
             }
         }
@@ -380,7 +386,7 @@ impl Topic {
         self.ledger.add(turn.now, entry, turn.effects);
     }
 
-    /// A marker is durable, or nobody knows.
+    /// Handles the result of writing a marker. After an error the outcome is unknown.
     pub(in crate::topic) fn marker_written(&mut self, token: u64, result: Result<(), AddError>) {
         let Some(known) = &mut self.followers.transactions else { return };
         let Some(at) = known.markers.iter().position(|(other, ..)| *other == token) else { return };
@@ -390,7 +396,7 @@ impl Topic {
             known.recent.buffer.marker_failed(id);
             let kind = match error {
                 AddError::Terminated if known.recent.buffer.is_open(id) => BrokerErrorKind::NotAllowed,
-                // It has no message here, and will never have one.
+                // The transaction has no message in this topic and never will.
                 AddError::Terminated => return Ok(()),
                 _ => BrokerErrorKind::Persistence,
             };
@@ -404,7 +410,7 @@ impl Topic {
         }
     }
 
-    /// Their coordinator has them no more, and nobody else will end them.
+    /// Aborts the open transactions that their coordinator no longer has, because nothing else will end them.
     fn abort_forsaken(&mut self, turn: &mut Turn<'_>) {
         while self.is_staying()
             && self.ledger.managed().is_some_and(|log| log.is_writable())

@@ -1,7 +1,7 @@
-//! Producers that want a topic for themselves: one at a time, each with an epoch of its own.
+//! Exclusive producer access: one exclusive producer at a time, each with its own topic epoch.
 //!
-//! An exclusive producer is told that it is there when its epoch is durable. Whoever comes back with an epoch that is not the
-//! newest learns that somebody else was there in between.
+//! An exclusive producer is confirmed once its epoch is durable. A producer that reconnects with an old epoch learns
+//! that another producer had the topic in between.
 
 use std::collections::VecDeque;
 
@@ -14,27 +14,29 @@ use crate::topic::owners::Owner;
 use crate::topic::subscriptions::{Waiting, refused};
 use crate::topic::{State, Topic, Turn};
 
-/// Where the epoch is kept: the original's name.
+/// The managed ledger property that stores the topic epoch, as in Pulsar.
 pub(in crate::topic) const EPOCH_PROPERTY: &str = "pulsar.topic.epoch";
 
-/// Invariant: while there is a holder, no other producer is there.
+/// The exclusive-access state of a topic.
+///
+/// Invariant: while there is a holder, no other producer is connected.
 #[derive(Default)]
 pub(in crate::topic) struct Access {
-    /// Of the newest exclusive producer there was.
+    /// The epoch of the most recent exclusive producer.
     pub epoch: Option<u64>,
     holder: Holder,
-    /// In the order in which they came.
+    /// The producers waiting for exclusive access, in arrival order.
     waiting: OnDemand<VecDeque<Applicant>>,
 }
 
 #[derive(Default)]
 enum Holder {
-    /// Nobody has the topic alone.
+    /// No producer has exclusive access.
     #[default]
     Nobody,
-    /// Its epoch is becoming durable under this token; without one, it has yet to be written.
+    /// The producer's epoch is being stored under `token`. Without a token, the write has not started.
     Coming { applicant: Applicant, epoch: u64, token: Option<u64> },
-    /// The key of the producer, and its name.
+    /// The key and name of the connected exclusive producer.
     Here { producer: u64, name: String },
 }
 
@@ -45,7 +47,7 @@ struct Applicant {
 
 impl Applicant {
     fn refuse(self, kind: BrokerErrorKind, message: impl Into<String>) {
-        // Who no longer waits needs no answer.
+        // Sending fails only if the caller has stopped waiting.
         drop(self.reply.send(refused(kind, message)));
     }
 
@@ -67,12 +69,12 @@ impl Access {
         self.waiting.shrink();
     }
 
-    /// Whether the producer has the topic for itself.
+    /// Whether this producer has exclusive access.
     pub(in crate::topic) fn is_held_by(&self, key: u64) -> bool {
         matches!(&self.holder, Holder::Here { producer, .. } if *producer == key)
     }
 
-    /// Nobody has the topic alone, or waits for that.
+    /// Whether no producer has or waits for exclusive access.
     pub(in crate::topic) fn is_free(&self) -> bool {
         !self.is_taken() && self.waiting.is_empty()
     }
@@ -81,7 +83,7 @@ impl Access {
         !matches!(self.holder, Holder::Nobody)
     }
 
-    /// Whether somebody is becoming the holder.
+    /// Whether a producer's epoch is being stored.
     pub(in crate::topic) fn is_changing(&self) -> bool {
         matches!(self.holder, Holder::Coming { .. })
     }
@@ -95,7 +97,7 @@ impl Access {
         format!("Topic has an existing exclusive producer: {name}")
     }
 
-    /// Somebody else was there since the producer got its epoch.
+    /// Fails if another exclusive producer has had the topic since this producer got its epoch.
     fn check_epoch(&self, request: &NewProducer) -> Result<(), BrokerError> {
         match (self.epoch, request.topic_epoch) {
             (Some(current), Some(held)) if held < current => refused(
@@ -108,8 +110,8 @@ impl Access {
 }
 
 impl Topic {
-    /// Lets a producer in as its access mode and those who are there allow: now, when its epoch is durable, when its turn
-    /// comes, or not at all.
+    /// Admits a producer as its access mode and the existing producers allow: immediately, once its epoch is durable,
+    /// after waiting in the queue, or not at all.
     pub(in crate::topic) fn admit_producer(
         &mut self,
         mut request: Box<NewProducer>,
@@ -138,14 +140,14 @@ impl Topic {
             AccessMode::Exclusive => self.claim(applicant, turn),
             AccessMode::WaitForExclusive if is_taken || !self.publishing.producers.is_empty() => {
                 if let Some(queued) = queued {
-                    // Who no longer waits is left out when its turn comes.
+                    // A producer that has stopped waiting is skipped when it reaches the front of the queue.
                     let _ = queued.send(applicant.name().to_owned());
                 }
                 self.publishing.access.waiting.push_back(applicant);
             }
             AccessMode::WaitForExclusive => self.claim(applicant, turn),
             AccessMode::ExclusiveWithFencing => {
-                // Checked first: one that was fenced itself must not send others away on its return.
+                // Check first: a producer that was itself fenced must not fence others when it reconnects.
                 if let Err(error) = self.publishing.access.check_epoch(&applicant.request) {
                     return applicant.refuse(error.kind, error.message);
                 }
@@ -160,7 +162,7 @@ impl Topic {
         }
     }
 
-    /// Nobody else is there: the topic is the applicant's as soon as its epoch is durable.
+    /// Gives a topic without producers to the candidate, as soon as its epoch is durable.
     fn claim(&mut self, applicant: Applicant, turn: &mut Turn<'_>) {
         if let Err(error) = self.publishing.access.check_epoch(&applicant.request) {
             return applicant.refuse(error.kind, error.message);
@@ -171,7 +173,7 @@ impl Topic {
         self.store_epoch(turn);
     }
 
-    /// Writes the epoch of who is coming, unless that is under way. Called again when it could not be written at once.
+    /// Writes the new holder's epoch, unless that write is in flight. Called again later if the write cannot start now.
     pub(in crate::topic) fn store_epoch(&mut self, turn: &mut Turn<'_>) {
         let Holder::Coming { epoch, token: token @ None, .. } = &mut self.publishing.access.holder else { return };
         let change = [(EPOCH_PROPERTY.to_owned(), Some(epoch.to_string()))];
@@ -191,7 +193,7 @@ impl Topic {
                 }
                 Err(error) => applicant.refuse(error.kind, error.message),
             },
-            // Of somebody who was sent away meanwhile.
+            // The result is for a candidate that has been rejected meanwhile.
             holder => self.publishing.access.holder = holder,
         }
         self.promote(turn);
@@ -204,11 +206,11 @@ impl Topic {
         if let (true, Ok(ProducerOutcome::Created(handle, created))) = (is_exclusive, &result) {
             self.publishing.access.holder = Holder::Here { producer: handle.producer, name: created.name.clone() };
         }
-        // Whoever is gone gives the producer back by not taking its handle.
+        // If the caller is gone, the dropped handle closes the producer.
         drop(reply.send(result));
     }
 
-    /// The producer is gone: the topic is the next one's.
+    /// Releases the exclusive access of a producer that has left, and promotes the next waiting one.
     pub(in crate::topic) fn producer_left(&mut self, key: u64, turn: &mut Turn<'_>) {
         if self.publishing.access.is_held_by(key) {
             self.publishing.access.holder = Holder::Nobody;
@@ -216,7 +218,7 @@ impl Topic {
         self.promote(turn);
     }
 
-    /// Lets the next one in if nobody is there.
+    /// Admits the next waiting producer if the topic has no producers.
     pub(in crate::topic) fn promote(&mut self, turn: &mut Turn<'_>) {
         while !self.publishing.access.is_taken()
             && self.publishing.producers.is_empty()
@@ -230,7 +232,7 @@ impl Topic {
         }
     }
 
-    /// The topic takes nobody any more.
+    /// Rejects all producers that are waiting for exclusive access.
     pub(in crate::topic) fn refuse_applicants(&mut self, error: &BrokerError) {
         if self.publishing.access.is_changing()
             && let Holder::Coming { applicant, .. } = std::mem::take(&mut self.publishing.access.holder)

@@ -1,4 +1,4 @@
-//! What consumers read that want only the newest message of each key: the compacted ledger, and behind its end the log.
+//! Compacted reads: such consumers read the compacted ledger, and then the log after its end.
 
 use std::sync::Arc;
 
@@ -16,33 +16,36 @@ use crate::topic::dispatch::deliver_entry;
 use crate::topic::log::TopicLog;
 use crate::topic::{Topic, Turn};
 
-/// How far such a subscription is.
+/// The progress of a subscription that reads compacted.
 #[derive(Debug)]
 pub(crate) struct ReadsCompacted {
-    /// Where it begins as long as nothing that the log still has is acknowledged: the cursor knows nothing of what is trimmed.
+    /// The start position while no entry that is still in the log is acknowledged. The cursor cannot represent trimmed
+    /// positions.
     begin: Position,
-    /// From there on it reads the log, as long as that has what comes next: there it hears of keys that are removed.
+    /// From this position on the subscription reads the log, as long as the next entry is not trimmed. Only the log has
+    /// the tombstones of deleted keys.
     in_log_from: Option<Position>,
-    /// What it reads it reads to the end, even if there is a newer one.
+    /// The compacted ledger being read. It is read to its end even if a newer one appears.
     compacted: Option<Arc<Compacted>>,
-    /// What was read last.
+    /// The last read: its first entry id in the compacted ledger, and the topic positions of its entries.
     portion: Option<(EntryId, Vec<Position>)>,
 }
 
 /// Where the next entries come from.
 pub(in crate::topic) enum Source {
     Log,
-    /// They have been sent for, or it is not known yet.
+    /// A read of the compacted ledger is in flight, or that ledger is not open yet.
     Later,
 }
 
+/// A last-message-id request that waits for the compacted ledger to be opened.
 pub(in crate::topic) struct Asking {
     pub subscription: Arc<str>,
     pub reply: Reply<LastMessageId>,
 }
 
 impl ReadsCompacted {
-    /// `mark_delete`: of the subscription. `sought`: where somebody has moved it.
+    /// `mark_delete` is the subscription's mark-delete position, and `sought` the target of its last seek.
     pub(in crate::topic) fn new(request: &NewConsumer, mark_delete: Position, sought: Option<Position>) -> Self {
         let start = sought.or(request.start_at.filter(|_| !request.durable));
         let begin = match (start, request.initial_position) {
@@ -50,12 +53,13 @@ impl ReadsCompacted {
             (None, InitialPosition::Earliest) => Position::EARLIEST,
             (None, InitialPosition::Latest | InitialPosition::LatestUnlessCreated { .. }) => mark_delete.next_entry(),
         };
-        // A reader that names a message comes back: what it has read may have been removed since.
+        // A reader that starts at a message id is reconnecting. Keys it has read may have been deleted since, so it
+        // needs the log.
         let in_log_from = start.filter(|start| !request.durable && *start > Position::EARLIEST);
         Self { begin, in_log_from, compacted: None, portion: None }
     }
 
-    /// The place of the first entry at or behind `from`, if the last portion tells.
+    /// The id in the compacted ledger of the first entry at or after `from`, if the last read reveals it.
     fn place(&self, from: Position) -> Option<EntryId> {
         let (first, positions) = self.portion.as_ref()?;
         let passed = positions.partition_point(|position| *position < from);
@@ -64,7 +68,8 @@ impl ReadsCompacted {
 }
 
 impl Compaction {
-    /// What a subscription reads next; what it gets from the compacted ledger comes by [`Topic::compacted_read`].
+    /// Decides where a subscription's next entries come from. Entries of the compacted ledger arrive through
+    /// [`Topic::compacted_read`].
     pub(in crate::topic) fn source(
         &self,
         subscription: &mut Subscription,
@@ -113,7 +118,7 @@ impl Compaction {
 }
 
 impl Topic {
-    /// Entries of the compacted ledger for a subscription, or not.
+    /// Handles the result of a subscription's read from the compacted ledger.
     pub(super) fn compacted_read(
         &mut self,
         reader: u64,
@@ -122,7 +127,7 @@ impl Topic {
         turn: &mut Turn<'_>,
     ) {
         let Some(subscription) = self.consuming.reader(reader) else { return };
-        // Anything else was asked for before a rewind.
+        // Any other result belongs to a read from before a rewind.
         if subscription.reading != Some((from, ReadKind::Next)) {
             return;
         }
@@ -141,7 +146,7 @@ impl Topic {
         let end = reads.compacted.as_ref().map_or(from, |compacted| compacted.end.next_entry());
         reads.portion = Some((portion.first, portion.entries.iter().map(|entry| entry.position).collect()));
         let cursor = subscription.cursor;
-        // Nobody will ever acknowledge what lies between the entries.
+        // No consumer will ever acknowledge the entries that compaction removed, so acknowledge the gaps here.
         let mut behind = Position { entry: EntryId(from.entry.0.max(0) - 1), ..from };
         if portion.entries.is_empty() {
             (reads.compacted, reads.portion, reads.in_log_from) = (None, None, Some(end));
@@ -153,7 +158,7 @@ impl Topic {
             let position = entry.position;
             self.ledger.ack_between(turn.now, cursor, behind, position, turn.effects);
             behind = position;
-            // Of what is trimmed the cursor only knows that it is not there.
+            // The cursor does not know whether a trimmed entry was acknowledged.
             if self.ledger.contains(position) && self.ledger.is_acked(cursor, position) {
                 subscription.skip(ReadKind::Next, position);
             } else if !deliver_entry(subscription, &mut self.ledger, ReadKind::Next, entry, turn) {
@@ -162,8 +167,8 @@ impl Topic {
         }
     }
 
-    /// Answers a consumer that will get no message from the log: the last one it can get is in the compacted ledger. `last`: the log has
-    /// no message behind it.
+    /// Answers a last-message-id request from the compacted ledger if the consumer will get no message from the log.
+    /// `last` is the position after which the log has no message. Returns `reply` if the request is not handled here.
     pub(in crate::topic) fn last_compacted(
         &mut self,
         name: &Arc<str>,

@@ -1,4 +1,4 @@
-//! The cursor `pulsar.dedup`: created, read, written and deleted as the policies ask for it.
+//! Creates, reads, writes and deletes the `pulsar.dedup` cursor as the policies require.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::topic::followers::{Along, Portion};
 use crate::topic::owners::Owner;
 use crate::topic::{Topic, Turn};
 
-/// So many entries are read at once when a topic opens.
+/// The number of entries per read when a topic opens.
 const READ_ENTRIES: usize = 1000;
 
 impl Topic {
@@ -24,7 +24,8 @@ impl Topic {
         self.ledger.managed().and_then(|ledger| ledger.cursor_named(CURSOR))
     }
 
-    /// Begins what the policies ask for. While something is under way nothing else begins: this is called again at its end.
+    /// Starts enabling or disabling deduplication to match the policies. If an operation is in flight, this does
+    /// nothing and is called again when it ends.
     pub(in crate::topic) fn settle_deduplication(&mut self, turn: &mut Turn<'_>) {
         if !self.is_staying() || self.followers.deduplication.as_ref().is_some_and(|one| one.cursor.is_busy()) {
             return;
@@ -33,7 +34,7 @@ impl Topic {
         let step = self.followers.deduplication.as_ref().map(|one| &one.step);
         match (step, self.deduplication_cursor(), is_wanted) {
             (None, None, false) | (Some(Step::On | Step::Reading(_)), Some(_), true) => {}
-            // What came while it was off is not known, so that only a new cursor will do.
+            // Messages published while deduplication was off are not tracked, so re-enabling it needs a new cursor.
             (Some(Step::Removing), Some(cursor), _) | (_, Some(cursor), false) => {
                 self.remove_deduplication(cursor, turn)
             }
@@ -46,7 +47,7 @@ impl Topic {
         }
     }
 
-    /// From now on everything is noted; the cursor has to be there before others are let in.
+    /// Starts tracking sequence ids and creates the cursor. New producers wait until the cursor exists.
     fn create_deduplication(&mut self, turn: &mut Turn<'_>) {
         if self.followers.deduplication.is_none() {
             let mut new = Deduplication::new(Step::Creating, self.ledger.last_confirmed(), turn);
@@ -72,7 +73,7 @@ impl Topic {
         self.let_producers_in(turn);
     }
 
-    /// Puts together what is stored, while there are no producers: from the snapshot and the entries behind it.
+    /// Rebuilds the stored sequence ids from the snapshot and the entries after it. No producer may be connected.
     fn read_sequences(&mut self, cursor: CursorId, turn: &mut Turn<'_>) {
         let Some(ledger) = self.ledger.managed() else { return };
         let snapshot = ledger.cursor_stats(cursor, 0).map(|stats| stats.properties).unwrap_or_default();
@@ -85,7 +86,8 @@ impl Topic {
         self.read_on(turn);
     }
 
-    /// After a failed write there may be entries whose producers were told that their outcome is unknown.
+    /// Rebuilds the sequence ids after a failed write, which may have stored entries whose outcome was reported as
+    /// unknown.
     pub(in crate::topic) fn read_sequences_again(&mut self, turn: &mut Turn<'_>) {
         let is_on = self.followers.deduplication.as_ref().is_some_and(|one| matches!(one.step, Step::On));
         if let Some(cursor) = self.deduplication_cursor().filter(|_| is_on) {
@@ -109,7 +111,7 @@ impl Topic {
         }
     }
 
-    /// Entries were read for this, or not.
+    /// Handles the result of a read for the deduplication replay.
     pub(in crate::topic) fn sequences_read(
         &mut self,
         reader: u64,
@@ -120,28 +122,28 @@ impl Topic {
         let Some(deduplication) = &mut self.followers.deduplication else { return };
         let Step::Reading(along) = &mut deduplication.step else { return };
         match along.arrived(reader, at, result, &mut self.ledger) {
-            // A message that is sent again because nobody remembers it is stored again, as it should be.
+            // If lost entries were skipped, a resend of their messages is stored again, as it should be.
             Some(Ok(entries)) => {
                 deduplication.learn(&entries, turn.now.monotonic_ms);
                 self.read_on(turn);
             }
             Some(Err(error)) => self.deduplication_failed(&Chain(&error).to_string(), turn),
-            // It was for one that has been given up.
+            // The result belongs to an abandoned replay.
             None => {}
         }
     }
 
     fn deduplication_failed(&mut self, why: &str, turn: &mut Turn<'_>) {
         let Some(deduplication) = &mut self.followers.deduplication else { return };
-        tracing::warn!(topic = %self.name, error = why, "cannot find out which messages are stored, trying again");
-        let message = format!("cannot find out which messages of topic {} are stored: {why}", self.name);
+        tracing::warn!(topic = %self.name, error = why, "cannot recover the deduplication state, trying again");
+        let message = format!("cannot recover the deduplication state of topic {}: {why}", self.name);
         let error = BrokerError::new(BrokerErrorKind::ServiceNotReady, message);
         deduplication.backoff.failed(turn.now.monotonic_ms);
         deduplication.waiting.drain(..).for_each(|joining| joining.refuse(error.clone()));
         deduplication.step = Step::Failed(error);
     }
 
-    /// The cursor was created, written or deleted, or not.
+    /// Handles the result of creating, writing or deleting the deduplication cursor.
     pub(in crate::topic) fn deduplication_done(
         &mut self,
         token: u64,
@@ -154,7 +156,7 @@ impl Topic {
             return;
         }
         if !is_staying {
-            // Its next owner reads what no snapshot tells of.
+            // The next owner replays the entries that no snapshot covers.
             return;
         }
         match (&deduplication.step, result, cursor) {
@@ -163,7 +165,7 @@ impl Topic {
                 self.let_producers_in(turn);
             }
             (Step::Creating, Err(CursorError::Exists { .. }), _) => {
-                // Left by an attempt whose outcome was unknown. It is found when the topic opens again.
+                // An attempt with an unknown outcome left the cursor behind. Reopening the topic finds it.
                 let (closed, _) = tokio::sync::oneshot::channel();
                 self.close(closed, turn);
             }
@@ -176,14 +178,14 @@ impl Topic {
                 deduplication.backoff.failed(turn.now.monotonic_ms);
                 return;
             }
-            // A snapshot. What it tells of may be trimmed from now on.
+            // A snapshot is durable, so the entries it covers may be trimmed.
             (Step::On | Step::Reading(_) | Step::Failed(_), Ok(()), Some(cursor)) => {
                 let ack = Ack::Cumulative { position: deduplication.snapshot, remaining: Vec::new() };
                 self.ledger.ack(turn.now, cursor, &ack, None, turn.effects);
             }
-            // It is gone. Nobody waits: all have been let in.
+            // The cursor is deleted. No producer is waiting, because all have been admitted.
             (Step::Removing, _, None) => self.followers.deduplication = None,
-            // The cursor was fenced, and the topic will hear of it.
+            // The cursor was fenced; the topic is notified separately.
             (_, _, _) => {}
         }
         self.settle_deduplication(turn);
@@ -200,8 +202,8 @@ impl Topic {
         }
     }
 
-    /// The topic closes, and everything has its outcome: who opens it next reads one entry again at most, the one whose end was
-    /// waited for.
+    /// Writes a final snapshot when the topic closes and all publishes have an outcome. The next owner replays at most
+    /// one entry: the one that the close was waiting for.
     pub(in crate::topic) fn close_deduplication(&mut self, turn: &mut Turn<'_>) {
         let cursor = self.deduplication_cursor();
         if let Some(deduplication) = &mut self.followers.deduplication
@@ -211,7 +213,7 @@ impl Topic {
             deduplication.cursor.forget();
             let sequences = deduplication.snapshot(turn);
             ledger.set_cursor_properties(turn.now, cursor, sequences, None, turn.effects);
-            // Nothing is trimmed any more before the close has written both.
+            // Nothing is trimmed before the close has written both the properties and the position.
             let ack = Ack::Cumulative { position: deduplication.end, remaining: Vec::new() };
             ledger.ack(turn.now, cursor, &ack, None, turn.effects);
         }
@@ -236,7 +238,7 @@ impl Topic {
                 let age_ms = now_ms.saturating_sub(deduplication.snapshot_taken_ms);
                 let is_old = interval.is_some_and(|interval| age_ms >= millis(interval));
                 let timeout_ms = millis(config.forget_producers_after);
-                // As often as the original looks.
+                // Pulsar checks at the same interval.
                 let has_forgotten = deduplication.forgetting_window.ended(now_ms, timeout_ms / 3).is_some()
                     && deduplication
                         .sequences
@@ -244,7 +246,7 @@ impl Topic {
                 if is_looked_at && is_old && deduplication.entries > 0 || has_forgotten {
                     self.take_snapshot(turn);
                 }
-                // Those for whom nothing else will come: what they waited for has failed.
+                // Admit the producers whose in-flight messages failed; no other event wakes them.
                 self.let_producers_in(turn);
             }
         }
@@ -252,7 +254,7 @@ impl Topic {
 }
 
 impl Deduplication {
-    /// What is known, to be written now.
+    /// Takes a snapshot of the sequence ids for writing to the cursor.
     fn snapshot(&mut self, turn: &Turn<'_>) -> Vec<(String, i64)> {
         (self.snapshot, self.snapshot_taken_ms, self.entries) = (self.end, turn.now.monotonic_ms, 0);
         self.sequences.snapshot(turn.env.config.deduplication.max_producers)

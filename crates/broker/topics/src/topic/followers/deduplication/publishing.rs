@@ -1,4 +1,4 @@
-//! Producers of a topic that tells duplicates: what of theirs is stored, and when they are let in.
+//! Applies deduplication to publishes, and decides when producers are admitted.
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::Position;
@@ -11,7 +11,7 @@ use crate::topic::subscriptions::Joining;
 use crate::topic::{Topic, Turn};
 
 impl Topic {
-    /// What of a publish is to be stored. If that is nothing, it is answered in its turn.
+    /// Returns the part of a publish that must be stored. If there is none, the publish is answered in order.
     pub(in crate::topic) fn new_part(
         &mut self,
         key: u64,
@@ -26,7 +26,7 @@ impl Topic {
             return Some(publish);
         };
         let now_ms = turn.now.monotonic_ms;
-        // By the name it came in with: a message may say that it is another's.
+        // Use the producer's registered name, because a message's metadata may claim another one.
         let judge = |message: &Numbered<'_>| {
             let message = Numbered { producer: &producer.name, ..*message };
             deduplication.sequences.judge(&message, token, now_ms)
@@ -37,7 +37,7 @@ impl Topic {
             None | Some(Verdict::New) => return Some(publish),
             Some(Verdict::NewBehind(stored)) => {
                 let rest = remainder::behind(stored, &publish, turn.env.config.max_message_bytes);
-                // Some messages twice are better than others never.
+                // If the batch cannot be split, duplicating some messages is better than losing the others.
                 return Some(rest.unwrap_or(publish));
             }
             Some(Verdict::Duplicate) => Outgoing::Receipt {
@@ -57,7 +57,7 @@ impl Topic {
         None
     }
 
-    /// The publish with the token is durable.
+    /// Records that the publish with this token is durable.
     pub(in crate::topic) fn sequence_stored(&mut self, token: u64, position: Position, turn: &mut Turn<'_>) {
         let Some(deduplication) = &mut self.followers.deduplication else { return };
         deduplication.end = position;
@@ -66,7 +66,7 @@ impl Topic {
         if let Some(name) = deduplication.sequences.stored(token)
             && !deduplication.waiting.is_empty()
         {
-            // Only those: thousands may wait, each for its own messages.
+            // Resume only this producer: thousands may be waiting, each for its own messages.
             let waiting = deduplication.waiting.extract_if(.., |joining| joining.is_producer(&name)).collect();
             self.resume_producers(waiting, turn);
         }
@@ -75,17 +75,17 @@ impl Topic {
         }
     }
 
-    /// The publish with the token failed. Who waits for that goes on waiting: what is really there is read first.
+    /// Records that the publish with this token failed. Waiting producers keep waiting until the log has been replayed.
     pub(in crate::topic) fn sequence_failed(&mut self, token: u64) {
         if let Some(deduplication) = &mut self.followers.deduplication {
             deduplication.sequences.failed(token);
         }
     }
 
-    /// Whether the producer has to wait until it is known what is stored of it.
+    /// Whether the producer must wait until its last stored sequence id is known.
     ///
-    /// One that comes back after its connection broke would else go on behind messages that may fail yet, or send them again
-    /// while nobody can say whether they are duplicates.
+    /// Otherwise a reconnecting producer would continue after messages that may still fail, or resend them before it is
+    /// known whether they are duplicates.
     pub(in crate::topic) fn has_to_wait(
         &self,
         request: &NewProducer,
@@ -120,7 +120,7 @@ impl Topic {
         }
     }
 
-    /// Lets those in who have waited; some may have to go on waiting.
+    /// Retries the waiting producers; some may have to wait again.
     pub(super) fn let_producers_in(&mut self, turn: &mut Turn<'_>) {
         let waiting =
             self.followers.deduplication.as_mut().map(|one| std::mem::take(&mut one.waiting)).unwrap_or_default();

@@ -1,7 +1,7 @@
-//! What is left of a batch whose first messages are stored already: a batch of the others.
+//! Builds a smaller batch from the new messages of a batch whose first messages are already stored.
 //!
-//! Clients put messages into new batches when they send them again from some point on, so that stored ones and new ones come
-//! together. Every reader understands a smaller batch, whoever serves it; marks beside the entry would be lost on some.
+//! Clients may re-batch messages when they resend, so one batch can mix stored and new messages. A smaller batch works
+//! with every client and broker, whereas markers outside the entry would be lost on some.
 
 use prost::Message as _;
 use pulsar_proto::batch::{BatchBuilder, BatchReader, BatchedMessage};
@@ -11,10 +11,11 @@ use pulsar_proto::proto::MessageMetadata;
 
 use crate::producing::Publish;
 
-/// Leaves out the messages up to sequence id `stored`. The answer is still that to the whole: its sequence ids stay.
+/// Removes the messages up to and including sequence id `stored`. The publish keeps its sequence ids, so the receipt
+/// still covers the whole batch.
 ///
-/// `None`: the batch cannot be taken apart. It is encrypted, or does not say which of its messages is which, or is damaged, or takes
-/// more than `max_bytes`.
+/// Returns `None` if the batch cannot be split: it is encrypted, its messages' sequence ids are unknown, it is corrupt,
+/// or it exceeds `max_bytes`.
 pub(super) fn behind(stored: i64, publish: &Publish, max_bytes: usize) -> Option<Publish> {
     let block = PayloadBlock::parse(publish.payload.clone()).ok()?;
     let metadata = MessageMetadata::decode(block.metadata().ok()?).ok()?;
@@ -61,7 +62,7 @@ pub(super) fn behind(stored: i64, publish: &Publish, max_bytes: usize) -> Option
     })
 }
 
-/// The id of a message that does not name it, where the batch leaves none out.
+/// Derives the sequence id of a message that has none from its index, provided the batch's ids have no gaps.
 fn counted_id(metadata: &MessageMetadata, messages: u32, index: u64) -> Option<u64> {
     let last = metadata.sequence_id.checked_add(u64::from(messages) - 1)?;
     (metadata.highest_sequence_id.is_none_or(|highest| highest == last)).then(|| metadata.sequence_id + index)
@@ -75,7 +76,7 @@ mod tests {
 
     const MAX_BYTES: usize = 1 << 20;
 
-    /// Messages 5, 6, … of a producer, each with its number as its body.
+    /// Builds a batch of messages 5, 6, …, each with its sequence id as its body.
     fn batch(count: u64, names_ids: bool, metadata: MessageMetadata) -> Publish {
         let mut batch = BatchBuilder::new();
         for id in 5..5 + count {
@@ -148,7 +149,7 @@ mod tests {
         let plain = MessageMetadata::default;
         let check = |sent: Publish| assert!(behind(7, &sent, MAX_BYTES).is_none());
         check(batch(10, true, MessageMetadata { encryption_keys: vec![EncryptionKeys::default()], ..plain() }));
-        // Which ids are left out is not said.
+        // The ids have gaps, and the messages do not carry their own.
         check(batch(10, false, MessageMetadata { highest_sequence_id: Some(20), ..plain() }));
         let mut short = batch(10, true, plain());
         short.payload.truncate(short.payload.len() - 1);

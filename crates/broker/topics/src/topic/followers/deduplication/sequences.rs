@@ -1,41 +1,43 @@
-//! Which messages of each producer are stored: the decision whether one is a duplicate, and nothing else of the topic.
+//! Tracks the stored sequence ids of each producer and decides whether a message is a duplicate. It knows nothing else
+//! about the topic.
 //!
-//! A producer's sequence ids only grow, and what it sends is stored in order or not at all. So the highest id that is stored
-//! tells of all before it. What is on its way may still fail: about that nothing can be said yet.
+//! A producer's sequence ids only increase, and its messages are stored in order or not at all, so the highest stored
+//! id covers all earlier ones. A message in flight may still fail, so a resend of it cannot be decided yet.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use pulsar_proto::message_metadata::MetadataPeek;
 
-/// Names are kept for as long as producers may come back.
+/// Maximum length of a producer name. It is limited because names are kept for as long as their producers may
+/// reconnect.
 pub(super) const MAX_NAME_BYTES: usize = 1024;
 
-/// A snapshot lies in a node of the metadata store, too, and ZooKeeper takes up to 1 MiB.
+/// Maximum size of a snapshot. It is also stored in a metadata node, and ZooKeeper accepts up to 1 MiB.
 const MAX_SNAPSHOT_BYTES: usize = 768 << 10;
 
-/// What a producer takes there besides its name, at most.
+/// The maximum bytes per producer in a snapshot, in addition to its name.
 const SNAPSHOT_OVERHEAD_BYTES: usize = 24;
 
-/// What an entry says of the messages in it. The same is read when it comes and when it is read again after a crash.
+/// The producer and sequence ids of an entry. They are read the same way on publish and on replay after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Numbered<'a> {
     pub producer: &'a str,
-    /// Sequence ids of its first and its last message.
+    /// The sequence ids of the entry's first and last message.
     pub first: i64,
     pub last: i64,
-    /// A chunk with others behind it: its message is stored when they are.
+    /// The entry is a chunk other than the last. Its message counts as stored only with the last chunk.
     pub is_continued: bool,
 }
 
 impl<'a> Numbered<'a> {
-    /// `None` for markers, by which servers speak to each other.
+    /// Returns `None` for markers, which are internal to brokers.
     pub(super) fn of(metadata: &MetadataPeek<'a>) -> Option<Self> {
         if metadata.marker_type.is_some() {
             return None;
         }
         let first = metadata.sequence_id as i64;
-        // Clients of the C++ family name only a batch's first id; the others follow it at least one by one.
+        // C++-based clients send only a batch's first id; each following message has an id at least one higher.
         let counted = first.saturating_add(i64::from(metadata.messages()) - 1);
         let last = metadata.highest_sequence_id.map_or(counted, |highest| first.max(highest as i64));
         let is_continued = match (metadata.chunk_id, metadata.num_chunks_from_msg) {
@@ -46,23 +48,25 @@ impl<'a> Numbered<'a> {
     }
 }
 
-/// What is to be done with a message.
+/// The deduplication decision for an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It is to be stored, and its outcome to be told.
+    /// Store the entry and report its outcome.
     New,
-    /// The same, but for its messages up to this sequence id: they are stored.
+    /// Like `New`, but the messages up to and including this sequence id are already stored.
     NewBehind(i64),
-    /// All of it is stored.
+    /// All of the entry's messages are already stored.
     Duplicate,
-    /// It was handed over before, with an outcome that is not known yet.
+    /// An earlier copy is in flight, and its outcome is not known yet.
     Undecided,
 }
 
-/// Invariant: `in_flight` holds what was judged new and has no outcome, in the order of its tokens.
+/// The sequence ids of all producers of a topic.
+///
+/// Invariant: `in_flight` holds the entries that were judged new and have no outcome yet, in token order.
 #[derive(Debug, Default)]
 pub(super) struct Sequences {
-    /// By name, which strangers choose.
+    /// Keyed by producer name, which untrusted clients choose, hence the default DoS-resistant hasher.
     producers: HashMap<Arc<str>, Known>,
     in_flight: VecDeque<InFlight>,
 }
@@ -72,10 +76,10 @@ struct Known {
     name: Arc<str>,
     /// The highest sequence id that is stored.
     stored: Option<i64>,
-    /// Of those in flight.
+    /// The highest sequence id in flight.
     sent: i64,
     in_flight: usize,
-    /// When it sent something or left, by the monotonic clock.
+    /// When the producer last published or disconnected, in monotonic milliseconds.
     used_ms: u64,
 }
 
@@ -87,7 +91,7 @@ struct InFlight {
 }
 
 impl Sequences {
-    /// As a snapshot says.
+    /// Restores the state from a snapshot.
     pub(super) fn restore(snapshot: impl IntoIterator<Item = (String, i64)>, now_ms: u64) -> Self {
         let known = |(name, id): (String, i64)| {
             let name: Arc<str> = name.into();
@@ -96,21 +100,22 @@ impl Sequences {
         Self { producers: snapshot.into_iter().map(known).collect(), in_flight: VecDeque::new() }
     }
 
-    /// An entry that was stored after the snapshot. In the order of the log, and before anything is judged.
+    /// Applies an entry that was stored after the snapshot. Call this in log order, before any [`Self::judge`].
     pub(super) fn replay(&mut self, message: &Numbered<'_>, now_ms: u64) {
-        // Nobody comes back by such a name.
+        // No producer can connect with such a name.
         if message.producer.len() > MAX_NAME_BYTES {
             return;
         }
         let known = self.known(message.producer);
         known.used_ms = now_ms;
         if !message.is_continued {
-            // Not the higher of both: one that was forgotten may have begun anew.
+            // Do not take the maximum: a producer that was forgotten may have restarted its sequence.
             known.stored = Some(message.last);
         }
     }
 
-    /// Decides about a message. One that is new gets the token, greater than all before.
+    /// Decides whether a message is a duplicate. A new message is tracked under `token`, which must exceed all earlier
+    /// tokens.
     pub(super) fn judge(&mut self, message: &Numbered<'_>, token: u64, now_ms: u64) -> Verdict {
         let known = self.known(message.producer);
         known.used_ms = now_ms;
@@ -127,7 +132,7 @@ impl Sequences {
         stored.map_or(Verdict::New, Verdict::NewBehind)
     }
 
-    /// Something is on its way to the log, asked or not.
+    /// Records a message as in flight, whether or not it went through [`Self::judge`].
     pub(super) fn sent(&mut self, producer: &str, last: i64, token: u64) {
         let known = self.known(producer);
         known.sent = if known.in_flight > 0 { known.sent.max(last) } else { last };
@@ -136,18 +141,18 @@ impl Sequences {
         self.in_flight.push_back(InFlight { token, producer, last });
     }
 
-    /// The message is durable. Answers with its producer if it was the last of that one in flight.
+    /// Records that the message is durable. Returns its producer if that has no more messages in flight.
     pub(super) fn stored(&mut self, token: u64) -> Option<Arc<str>> {
         self.ended(token, |known, last| known.stored = known.stored.max(Some(last)))
     }
 
-    /// The message is not stored, and what its producer sent behind it is not, either. It may come again.
+    /// Records that the message was not stored, and neither were its producer's later ones. It may be resent.
     pub(super) fn failed(&mut self, token: u64) {
         self.ended(token, |_, _| {});
     }
 
     fn ended(&mut self, token: u64, note: impl FnOnce(&mut Known, i64)) -> Option<Arc<str>> {
-        // Parts of a message and markers have an outcome, too, that nobody waits for.
+        // Earlier chunks and markers also report an outcome, but are not tracked.
         let message = self.in_flight.pop_front_if(|message| message.token == token)?;
         let known = self.known(&message.producer);
         note(known, message.last);
@@ -164,19 +169,19 @@ impl Sequences {
         }
     }
 
-    /// Whether something of the producer has no outcome yet.
+    /// Whether the producer has messages without an outcome.
     pub(super) fn is_in_flight(&self, producer: &str) -> bool {
         self.producers.get(producer).is_some_and(|known| known.in_flight > 0)
     }
 
-    /// The producer has left: from now on it is unused.
+    /// Records that the producer has disconnected, which starts its inactivity timeout.
     pub(super) fn left(&mut self, producer: &str, now_ms: u64) {
         if let Some(known) = self.producers.get_mut(producer) {
             known.used_ms = now_ms;
         }
     }
 
-    /// Forgets producers that have been unused for longer than `timeout_ms`. Answers whether there were any.
+    /// Forgets the producers that have been inactive for longer than `timeout_ms`. Returns whether there were any.
     pub(super) fn forget_unused(&mut self, now_ms: u64, timeout_ms: u64, is_connected: impl Fn(&str) -> bool) -> bool {
         let before = self.producers.len();
         self.producers.retain(|name, known| {
@@ -185,8 +190,9 @@ impl Sequences {
         self.producers.len() < before
     }
 
-    /// The highest stored id of each producer. If there are more than `max`, or more than fit, those unused for longest are
-    /// forgotten, here, too: what holds after a restart holds before it.
+    /// Returns the highest stored id of each producer. If there are more than `max` producers or more than fit, the
+    /// least recently used are dropped. They are dropped from memory too, so that behaviour is the same before and
+    /// after a restart.
     pub(super) fn snapshot(&mut self, max: usize) -> Vec<(String, i64)> {
         let size = |name: &str| name.len() + SNAPSHOT_OVERHEAD_BYTES;
         let mut bytes: usize = self.producers.keys().map(|name| size(name)).sum();
@@ -202,7 +208,7 @@ impl Sequences {
                 bytes -= size(&name);
             }
         }
-        // What is in flight lies behind the snapshot, and is read again: it may be left out.
+        // Producers with messages in flight may be omitted: those messages come after the snapshot and are replayed.
         let mut left = MAX_SNAPSHOT_BYTES;
         let fits = |(name, _): &(&Arc<str>, &Known)| {
             let has_room = left >= size(name);
@@ -218,7 +224,7 @@ impl Sequences {
             let name: Arc<str> = producer.into();
             self.producers.insert(name.clone(), Known::new(name, None, 0));
         }
-        self.producers.get_mut(producer).expect("it is there or was just put there")
+        self.producers.get_mut(producer).expect("the producer was inserted above if it was missing")
     }
 }
 

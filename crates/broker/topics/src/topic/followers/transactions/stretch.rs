@@ -1,4 +1,4 @@
-//! A buffer with the part of the log that it knows, and the read that makes this longer.
+//! A scan of the log: a transaction buffer, the range of the log it has seen, and the read that extends that range.
 
 use ledger::Chain;
 use managed_ledger::{Entry, Lost, Position, Read, ReadError, ReadLimit};
@@ -10,29 +10,29 @@ use super::{Asking, Fate, place};
 use crate::backoff::Backoff;
 use crate::topic::{TopicLog, Turn};
 
-/// So many entries are read at once.
+/// The number of entries per read.
 const READ_ENTRIES: usize = 1000;
 
 pub(super) struct Stretch {
     pub buffer: Buffer,
-    /// `buffer` knows the entries from there …
+    /// The first position that `buffer` has seen.
     pub from: Position,
-    /// … up to there.
+    /// The next position to read.
     pub next: Position,
-    /// Entries are lost that it should know: what looks open may have ended.
+    /// Entries in the range are lost, so a transaction that looks open may have ended.
     pub has_gaps: bool,
-    /// The managed ledger's number for this reader.
+    /// The reader id in the managed ledger.
     pub reader: Option<u64>,
-    /// Where the read under way begins.
+    /// The start of the read in flight.
     reading: Option<Position>,
-    /// Somebody waits for what lies behind `next`.
+    /// A reader is waiting for entries at or after `next`.
     is_wanted: bool,
-    /// Since the last time that those who wait were told.
+    /// A marker has been read since the waiting readers were last resumed.
     has_news: bool,
     failed: Option<Backoff>,
-    /// They wait until it has come to the end of the log.
+    /// The queries that wait until the scan reaches the end of the log.
     pub asking: Vec<Asking>,
-    /// Of what was read, the last plain message or commit: nothing behind it may be seen.
+    /// The last non-transactional message or commit marker read. Nothing after it is visible.
     pub last_seen: Option<Position>,
 }
 
@@ -53,13 +53,13 @@ impl Stretch {
         }
     }
 
-    /// Forgets what it has read. Who waits goes on waiting.
+    /// Discards what was read and restarts at `from`. Waiting queries keep waiting.
     pub(super) fn begin_anew(&mut self, from: Position) {
         (self.buffer, self.from, self.next) = (self.buffer.to_read_again(), from, from);
         (self.reading, self.has_gaps, self.last_seen) = (None, false, None);
     }
 
-    /// Of a message that does not lie before it.
+    /// The visibility of a message at or after the start of the scan.
     pub(super) fn fate(&mut self, id: TxnId, position: Position) -> Fate {
         if position >= self.next {
             self.is_wanted = true;
@@ -73,12 +73,12 @@ impl Stretch {
         }
     }
 
-    /// As of the last [`Self::read_on`].
+    /// Whether the scan was at the end of the log after the last [`Self::advance`].
     pub(super) fn is_at_end(&self) -> bool {
         self.reading.is_none() && self.failed.is_none()
     }
 
-    /// As far as that goes without waiting. Whether readers who were held up may get further.
+    /// Reads as far as possible without waiting. Returns whether paused readers may now proceed.
     pub(super) fn read_on(
         &mut self,
         log: &mut TopicLog,
@@ -97,11 +97,11 @@ impl Stretch {
                 Read::AtEnd => break,
             }
         }
-        // Also on the way: who works off a backlog needs only the next marker.
+        // Report progress in mid-scan too: a consumer working through a backlog needs only the next marker.
         std::mem::take(&mut self.has_news) | (self.is_at_end() && std::mem::take(&mut self.is_wanted))
     }
 
-    /// The answer to a read that had to wait.
+    /// Handles the result of an asynchronous read.
     pub(super) fn was_read(
         &mut self,
         topic: &TopicName,
@@ -110,13 +110,13 @@ impl Stretch {
         result: Result<Vec<Entry>, ReadError>,
         now_ms: u64,
     ) {
-        // Anything else was asked for before it began anew.
+        // Any other result belongs to a read from before a restart.
         if self.reading.take_if(|expected| *expected == from).is_none() {
             return;
         }
         match result {
             Ok(entries) => self.learn(&entries),
-            // Trimmed while it was read, with every message that it could have ended.
+            // The entry was trimmed during the read, together with every message whose transaction it could have ended.
             Err(_) if !log.contains(from) => {}
             Err(error) => {
                 let why = Chain(&error);
@@ -124,7 +124,7 @@ impl Stretch {
                     tracing::warn!(%topic, position = %from, error = %why, "cannot find out which transactions are committed, trying again");
                     return self.failed.get_or_insert_default().failed(now_ms);
                 };
-                // What has no other end stays hidden.
+                // The messages of a transaction without another end marker stay hidden.
                 tracing::error!(%topic, position = %from, error = %why, "an entry is lost that may have ended a transaction: messages of a transaction without any other end are held back");
                 self.has_gaps = true;
                 self.next = match lost {
@@ -135,7 +135,7 @@ impl Stretch {
         }
     }
 
-    /// A read that failed may be tried again when it is time.
+    /// Allows a failed read to be retried once its backoff has elapsed.
     pub(super) fn tick(&mut self, now_ms: u64) {
         self.failed.take_if(|backoff| backoff.is_due(now_ms));
     }
