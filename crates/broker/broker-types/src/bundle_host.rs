@@ -10,7 +10,7 @@ pub type BackgroundFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A shard, as the owner of bundles sees it. Each method queues its request before it returns, so requests arrive in
 /// the order of the calls.
 pub trait BundleHost: Send + Sync {
-    /// Closes the topics of `bundle` and voids what was granted in this `tenure` of it or an earlier one.
+    /// Closes the topics of `bundle` and invalidates its grants up to and including `tenure`.
     ///
     /// The future completes when the topics are closed, or when the shard has stopped, which closes them too.
     fn close_bundle(&self, bundle: Bundle, tenure: u64) -> BackgroundFuture;

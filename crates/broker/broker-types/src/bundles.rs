@@ -16,7 +16,7 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// `0xlow_0xhigh`
+    /// The hash range, formatted as `0xlow_0xhigh`.
     pub fn range(&self) -> String {
         format!("0x{:08x}_0x{:08x}", self.low, self.high)
     }
@@ -25,11 +25,12 @@ impl Bundle {
         &self.namespace
     }
 
+    /// The midpoint of the hash range.
     pub fn middle(&self) -> u32 {
         self.low.midpoint(self.high)
     }
 
-    /// What comes of cutting it at those of the hashes that lie inside, in order.
+    /// Splits the bundle at those of `cuts` that lie inside it, and returns the parts in order.
     pub fn parts(&self, mut cuts: Vec<u32>) -> Vec<Bundle> {
         cuts.retain(|cut| (self.low..self.high).contains(cut));
         cuts.extend([self.low, self.high]);
@@ -38,19 +39,19 @@ impl Bundle {
         cuts.windows(2).map(|pair| Bundle { low: pair[0], high: pair[1], ..self.clone() }).collect()
     }
 
-    /// Whether the topic lies in it; see [`Bundles::of`].
+    /// Whether the topic belongs to this bundle; see [`Bundles::of`].
     pub fn covers(&self, topic: &TopicName) -> bool {
         let hash = topic.bundle_hash();
         let is_last = self.high == u32::MAX && hash == u32::MAX;
         *self.namespace == *topic.namespace_str() && self.low <= hash && (hash < self.high || is_last)
     }
 
-    /// `/namespace/<tenant>/<namespace>/<0xlow_0xhigh>`
+    /// The metadata path of the bundle's ownership node: `/namespace/<tenant>/<namespace>/<0xlow_0xhigh>`.
     pub fn owner_path(&self) -> String {
         format!("/namespace/{self}")
     }
 
-    /// The bundle whose [`Self::owner_path`] this is.
+    /// Parses the result of [`Self::owner_path`].
     pub fn of_owner_path(path: &str) -> Option<Bundle> {
         let (namespace, range) = path.strip_prefix("/namespace/")?.rsplit_once('/')?;
         let (low, high) = parse_range(range)?;
@@ -71,16 +72,14 @@ fn parse_range(range: &str) -> Option<(u32, u32)> {
     Some((number(low)?, number(high)?))
 }
 
-/// The boundaries of a namespace's bundles.
-///
-/// Invariant: at least two, strictly rising, from 0 to 0xffffffff.
+/// Invariant: there are at least two boundaries, strictly increasing from 0 to 0xffffffff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bundles {
     boundaries: Vec<u32>,
 }
 
 impl Bundles {
-    /// Equal parts; the last bundle takes the division's rest.
+    /// Creates `count` bundles of equal size; the last one takes the remainder.
     pub fn even(count: u32) -> Self {
         let count = count.max(1);
         let step = (1u64 << 32) / u64::from(count);
@@ -89,6 +88,8 @@ impl Bundles {
         Self { boundaries }
     }
 
+    /// Parses the boundaries stored in namespace policies. Fails unless they are increasing and cover the whole hash
+    /// range.
     pub fn parse(data: &BundlesData) -> Result<Self, String> {
         let boundaries = data
             .boundaries
@@ -111,6 +112,7 @@ impl Bundles {
         Ok(Self { boundaries })
     }
 
+    /// Converts the boundaries to the form stored in namespace policies.
     pub fn data(&self) -> BundlesData {
         BundlesData {
             boundaries: self.boundaries.iter().map(|boundary| format!("0x{boundary:08x}")).collect(),
@@ -118,7 +120,7 @@ impl Bundles {
         }
     }
 
-    /// With the parts of one of them in its place.
+    /// Replaces a bundle with the parts it was split into.
     pub fn with(mut self, parts: &[Bundle]) -> Self {
         self.boundaries.extend(parts.iter().map(|part| part.low));
         self.boundaries.sort_unstable();
@@ -126,18 +128,18 @@ impl Bundles {
         self
     }
 
-    /// Whether a boundary lies inside of the bundle: it has been split.
+    /// Whether a boundary lies inside `bundle`, which means that it has been split.
     pub fn divide(&self, bundle: &Bundle) -> bool {
         self.boundaries.iter().any(|boundary| bundle.low < *boundary && *boundary < bundle.high)
     }
 
-    /// All of them, in order.
+    /// Iterates over all bundles in hash order.
     pub fn all(&self, namespace: &str) -> impl Iterator<Item = Bundle> {
         let namespace: Arc<str> = namespace.into();
         self.boundaries.windows(2).map(move |pair| Bundle { namespace: namespace.clone(), low: pair[0], high: pair[1] })
     }
 
-    /// The one of that range, written `0xlow_0xhigh`.
+    /// The bundle with exactly this range, written as `0xlow_0xhigh`.
     pub fn named(&self, namespace: &str, range: &str) -> Option<Bundle> {
         let (low, high) = parse_range(range)?;
         self.all(namespace).find(|bundle| (bundle.low, bundle.high) == (low, high))

@@ -1,4 +1,4 @@
-//! The settings this room needs, typed. The names of the published keys are in each field's documentation.
+//! The broker's typed settings. Each field's documentation names its configuration key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::RatesConfig;
 use crate::schema::SchemaCompatibility;
 
-/// Which kind of topic comes into being on first use (`allowAutoTopicCreationType`).
+/// The kind of topic that is created automatically on first use (`allowAutoTopicCreationType`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicType {
     NonPartitioned,
@@ -27,7 +27,7 @@ pub enum InactiveMode {
     CaughtUp,
 }
 
-/// When topics that nobody uses are deleted.
+/// The settings for deleting inactive topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InactiveTopics {
     pub mode: InactiveMode,
@@ -44,25 +44,27 @@ impl Default for InactiveTopics {
     }
 }
 
-/// What coordinators of transactions allow.
+/// The limits of transaction coordinators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionsConfig {
     /// `maxActiveTransactionsPerCoordinator`; `None`: unlimited.
     pub max_active: Option<usize>,
 }
 
-/// How messages that are stored already are told from new ones.
+/// The settings for message deduplication.
 #[derive(Clone, Debug)]
 pub struct DeduplicationConfig {
-    /// `brokerDeduplicationEnabled`: for namespaces that do not say.
+    /// `brokerDeduplicationEnabled`: the default for namespaces without a policy.
     pub is_on: bool,
-    /// `brokerDeduplicationEntriesInterval`: what is known is written down after so many entries.
+    /// `brokerDeduplicationEntriesInterval`: a snapshot is written after this many entries.
     pub snapshot_entries: u64,
-    /// `brokerDeduplicationSnapshotIntervalSeconds`: and after that time, for namespaces that do not say; `None`: only so.
+    /// `brokerDeduplicationSnapshotIntervalSeconds`: a snapshot is also written after this time, unless the namespace
+    /// has its own policy; `None`: only by entry count.
     pub snapshot_interval: Option<Duration>,
-    /// `brokerDeduplicationSnapshotFrequencyInSeconds`: how often the time is looked at; `None`: not at all.
+    /// `brokerDeduplicationSnapshotFrequencyInSeconds`: how often the snapshot interval is checked; `None`: never.
     pub snapshot_check_interval: Option<Duration>,
-    /// `brokerDeduplicationMaxNumberOfProducers`: of a topic; those unused for longest are forgotten.
+    /// `brokerDeduplicationMaxNumberOfProducers`: the limit per topic, above which the least recently used producers
+    /// are forgotten.
     pub max_producers: usize,
     /// `brokerDeduplicationProducerInactivityTimeoutMinutes`: how long a producer that has left is remembered.
     pub forget_producers_after: Duration,
@@ -81,17 +83,18 @@ impl Default for DeduplicationConfig {
     }
 }
 
-/// Of every key only the newest message is kept beside a topic.
+/// The settings for topic compaction, which keeps the latest message of each key in a separate ledger.
 #[derive(Clone, Debug)]
 pub struct TopicCompaction {
-    /// `brokerServiceCompactionThresholdInBytes`: what has come since the last time, for namespaces that do not say; 0: only when
-    /// somebody asks for it.
+    /// `brokerServiceCompactionThresholdInBytes`: the uncompacted bytes that trigger compaction, for namespaces without
+    /// a policy; 0: only on request.
     pub threshold_bytes: u64,
     /// `brokerServiceCompactionMonitorIntervalInSeconds`
     pub check_interval: Duration,
     /// `topicCompactionRetainNullKey`: messages without a key are kept.
     pub retain_keyless: bool,
-    /// Ours: what the keys may take meanwhile, over all shards. With less, topics of many keys are read more often.
+    /// Hulse extension: the memory for keys during compaction, summed over all shards. With less, topics with many keys
+    /// need more passes.
     pub memory_bytes: usize,
 }
 
@@ -106,16 +109,16 @@ impl Default for TopicCompaction {
     }
 }
 
-/// When a message counts as due.
+/// The timing precision of delayed delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DelayLimits {
-    /// What is due within that time is not worth waiting for, and goes together with what is due now.
+    /// A message that is due within this time is delivered early, together with those that are due now.
     pub early_ms: u64,
-    /// Once woken, a subscription is not woken again before.
+    /// The minimum time between two wake-ups of a subscription.
     pub tick_ms: u64,
 }
 
-/// An address of a broker for clients that ask for it by its name, as it lies in the metadata.
+/// The addresses of one named advertised listener of a broker, as stored in the metadata store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Listener {
@@ -129,14 +132,14 @@ pub struct Listener {
     pub broker_https_url: Option<String>,
 }
 
-/// Defaults are the original's, except where said.
+/// The settings of a broker. The defaults are Pulsar's unless noted otherwise.
 #[derive(Clone, Debug)]
 pub struct BrokerConfig {
     /// `clusterName`
     pub cluster: String,
-    /// What a new cluster needs is created at the start: for a node that is a cluster by itself.
+    /// Initialize the cluster's metadata at startup. This is for a standalone node, which is a cluster by itself.
     pub founds_cluster: bool,
-    /// `<advertised host>:<web port>`: the name in the load balancer's paths and in statistics.
+    /// `<advertised host>:<web port>`: the broker's name in load balancer paths and in statistics.
     pub broker_id: String,
     /// `pulsar://host:port` as clients reach it.
     pub service_url: String,
@@ -144,7 +147,7 @@ pub struct BrokerConfig {
     /// `http://host:port` as clients reach it.
     pub web_service_url: String,
     pub web_service_url_tls: Option<String>,
-    /// `advertisedListeners`: further addresses, by the names that clients ask for.
+    /// `advertisedListeners`: additional addresses, by the listener name that clients request.
     pub listeners: BTreeMap<String, Listener>,
     /// Threads that own topics and connections; `None`: one per core.
     pub shards: Option<usize>,
@@ -178,8 +181,8 @@ pub struct BrokerConfig {
     pub dispatcher_max_read_bytes: usize,
     /// `dispatcherMaxRoundRobinBatchSize`, entries.
     pub dispatcher_max_round_robin_entries: usize,
-    /// `delayedDeliveryEnabled`, with `delayedDeliveryTickTimeMillis` and `isDelayedDeliveryDeliverAtTimeStrict`; `None`:
-    /// messages are delivered whatever their time.
+    /// `delayedDeliveryEnabled`, with `delayedDeliveryTickTimeMillis` and `isDelayedDeliveryDeliverAtTimeStrict`;
+    /// `None`: delivery times are ignored.
     pub delayed_delivery: Option<DelayLimits>,
     /// `delayedDeliveryMinIndexCountPerBucket`
     pub delay_bucket_entries: usize,
@@ -187,25 +190,28 @@ pub struct BrokerConfig {
     pub max_delivery_delay: Option<Duration>,
     /// `activeConsumerFailoverDelayTimeMillis`
     pub active_consumer_failover_delay: Duration,
-    /// `activeConsumerFailoverConsistentHashing`: partitions choose by hash, too.
+    /// `activeConsumerFailoverConsistentHashing`: use consistent hashing to choose the active consumer on partitions
+    /// too.
     pub active_consumer_failover_by_hash: bool,
-    /// `subscriptionKeySharedConsistentHashingReplicaPoints` with `subscriptionKeySharedUseConsistentHashing`; `None`
-    /// without: ranges are halved.
+    /// `subscriptionKeySharedConsistentHashingReplicaPoints`; `None` if `subscriptionKeySharedUseConsistentHashing` is
+    /// off, in which case hash ranges are split in half.
     pub key_shared_ring_points: Option<u32>,
-    /// `keySharedLookAheadMsgInReplayThresholdPerConsumer`, entries; 0: see the next.
+    /// `keySharedLookAheadMsgInReplayThresholdPerConsumer`, in entries; 0: only the limit per subscription applies.
     pub key_shared_look_ahead_per_consumer: usize,
-    /// `keySharedLookAheadMsgInReplayThresholdPerSubscription`, entries; both 0: as many as may be unacknowledged.
+    /// `keySharedLookAheadMsgInReplayThresholdPerSubscription`, in entries. If both look-ahead limits are 0, the limits
+    /// on unacknowledged messages apply.
     pub key_shared_look_ahead_per_subscription: usize,
     pub compaction: TopicCompaction,
     /// `topicLevelPoliciesEnabled`: topics may have policies of their own.
     pub topic_policies: bool,
-    /// `schemaCompatibilityStrategy` of namespaces without one.
+    /// `schemaCompatibilityStrategy`: the default for namespaces without a policy.
     pub schema_compatibility: SchemaCompatibility,
-    /// `isAllowAutoUpdateSchemaEnabled`: producers may bring new versions, unless the namespace says otherwise.
+    /// `isAllowAutoUpdateSchemaEnabled`: producers may register new schema versions, unless a namespace policy
+    /// overrides this.
     pub allow_auto_update_schema: bool,
-    /// `isSchemaValidationEnforced`: a topic with a schema takes no producers without one.
+    /// `isSchemaValidationEnforced`: a topic with a schema rejects producers without one.
     pub schema_validation_enforced: bool,
-    /// `encryptionRequireOnProducer`: topics take encrypted messages only, except those of the system.
+    /// `encryptionRequireOnProducer`: topics other than system topics accept only encrypted messages.
     pub encryption_required: bool,
     /// `maxMessageSize`, bytes.
     pub max_message_bytes: usize,
@@ -215,11 +221,12 @@ pub struct BrokerConfig {
     pub max_concurrent_lookups: usize,
     /// `maxNumPartitionsPerPartitionedTopic`; `None`: unlimited.
     pub max_partitions_per_topic: Option<u32>,
-    /// `brokerDeleteInactiveTopicsEnabled`; `None`: topics stay until they are deleted by somebody.
+    /// `brokerDeleteInactiveTopicsEnabled`; `None`: topics are never deleted automatically.
     pub inactive_topics: Option<InactiveTopics>,
-    /// Ours: so many topics that nobody uses stay open, over all shards; of more, those unused for longest are closed.
+    /// Hulse extension: the maximum number of unused topics kept open, summed over all shards. Beyond it the least
+    /// recently used are closed.
     pub max_unused_topics: usize,
-    /// `subscriptionPatternMaxLength`, characters; `None`: patterns of topics are not looked at
+    /// `subscriptionPatternMaxLength`, in characters; `None`: the broker does not evaluate topic patterns
     /// (`enableBrokerSideSubscriptionPatternEvaluation`).
     pub max_topics_pattern_chars: Option<usize>,
     /// `maxTopicsPerNamespace`; `None`: unlimited.
@@ -244,7 +251,7 @@ pub struct BrokerConfig {
     pub shutdown_timeout: Duration,
     /// `keepAliveIntervalSeconds`
     pub keep_alive_interval: Duration,
-    /// `connectionLivenessCheckTimeoutMillis`; zero: nobody is asked whether it is there.
+    /// `connectionLivenessCheckTimeoutMillis`; zero disables liveness checks.
     pub connection_liveness_check_timeout: Duration,
     /// `maxPendingPublishRequestsPerConnection`
     pub max_pending_publishes_per_connection: usize,
@@ -252,36 +259,38 @@ pub struct BrokerConfig {
     pub max_non_persistent_pending_per_connection: usize,
     /// `maxMessagePublishBufferSizeInMB` in bytes, over all connections.
     pub max_publish_buffer_bytes: usize,
-    /// Messages given to connections and not yet taken by their sockets, over all connections, in bytes.
+    /// The limit on the bytes queued for connections and not yet written to their sockets, over all connections.
     pub max_outbound_bytes: usize,
-    /// `backlogQuotaDefaultLimitBytes`, `backlogQuotaDefaultLimitSecond` and `backlogQuotaDefaultRetentionPolicy`: for types of
-    /// quotas that a namespace has none of.
+    /// `backlogQuotaDefaultLimitBytes`, `backlogQuotaDefaultLimitSecond` and `backlogQuotaDefaultRetentionPolicy`: the
+    /// default for each quota type that a namespace does not set.
     pub default_backlog_quota: BacklogQuota,
-    /// `backlogQuotaCheckIntervalInSeconds`; `None` without `backlogQuotaCheckEnabled`: only new producers are kept out.
+    /// `backlogQuotaCheckIntervalInSeconds`; `None` if `backlogQuotaCheckEnabled` is off, in which case quotas only
+    /// reject new producers.
     pub backlog_quota_check_interval: Option<Duration>,
-    /// `preciseTimeBasedBacklogQuotaCheck`: the first message of a backlog is read for its age whenever a producer comes; else only
-    /// by the checks, and between them, when it is another, its ledger's age counts.
+    /// `preciseTimeBasedBacklogQuotaCheck`: read a backlog's first message for its age whenever a producer connects.
+    /// Otherwise only periodic checks read it, and if the first message changes between checks, the age of its ledger
+    /// is used.
     pub precise_backlog_age: bool,
     /// `ttlDurationDefaultInSeconds`; `None`: messages do not expire.
     pub default_message_ttl_seconds: Option<u32>,
     /// `messageExpiryCheckIntervalInMinutes`
     pub message_expiry_check_interval: Duration,
-    /// `subscriptionExpirationTimeMinutes`; `None`: subscriptions stay.
+    /// `subscriptionExpirationTimeMinutes`; `None`: subscriptions never expire.
     pub subscription_expiration: Option<Duration>,
     /// `subscriptionExpiryCheckIntervalInMinutes`
     pub subscription_expiry_check_interval: Duration,
     pub deduplication: DeduplicationConfig,
     pub rates: RatesConfig,
-    /// `statsUpdateFrequencyInSecs`: how long rates are measured over.
+    /// `statsUpdateFrequencyInSecs`: the window over which rates are measured.
     pub stats_window: Duration,
     /// `exposePublisherStats`
     pub expose_publisher_stats: bool,
-    /// `authorizationEnabled` with its details; `None`: everybody may do everything.
+    /// `authorizationEnabled` and the related settings; `None`: every request is authorized.
     pub authorization: Option<Authorization>,
 }
 
 impl BrokerConfig {
-    /// What counts for topics as long as nobody has decided otherwise.
+    /// The default policies, which apply where no namespace or topic policy overrides them.
     pub fn policies(&self) -> Defaults {
         let limit = |limit: Option<u32>| limit.filter(|limit| *limit > 0);
         let inactive = self.inactive_topics.unwrap_or_default();

@@ -1,26 +1,27 @@
-//! What a door may answer when the broker says no.
+//! The errors with which the broker rejects a request.
 
 use std::fmt;
 use std::sync::Arc;
 
 use pulsar_proto::TopicName;
 
-/// Why a request was refused: one kind for each answer a door can give. The doors translate it by one exhaustive
-/// `match` each.
+/// Why a request was rejected, with one kind for each response a listener can give. Each listener maps the kinds to its
+/// protocol in one exhaustive `match`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BrokerErrorKind {
     /// Nothing more precise is known.
     Unknown,
-    /// The metadata store failed, or an id names nothing. Clients retry.
+    /// The metadata store failed, or an id refers to nothing. Clients retry.
     Metadata,
     /// A durable write failed or its outcome is unknown. Clients reconnect and send again.
     Persistence,
     ConsumerBusy,
-    /// Not here or not now: fenced, loading, not owned, shutting down. Clients look up again.
+    /// The topic is not served here at the moment: it is fenced, loading or not owned, or the broker is stopping.
+    /// Clients repeat the lookup.
     ServiceNotReady,
-    /// The backlog is over its quota. Clients wait until it is not.
+    /// The backlog exceeds its quota. Clients wait until it no longer does.
     ProducerBlockedQuotaExceeded,
-    /// The same, where clients are to fail what they have to send.
+    /// The backlog exceeds its quota, and clients must fail their pending sends.
     ProducerFailedQuotaExceeded,
     TopicNotFound,
     SubscriptionNotFound,
@@ -30,39 +31,39 @@ pub enum BrokerErrorKind {
     ProducerBusy,
     InvalidTopicName,
     IncompatibleSchema,
-    /// The definition itself is wrong.
+    /// The schema definition itself is invalid.
     InvalidSchema,
     ConsumerAssign,
     NotAllowed,
     ProducerFenced,
-    /// The message is acknowledged, or a transaction holds it. Clients abort theirs.
+    /// The message is already acknowledged, or pending in another transaction. Clients abort their transaction.
     TransactionConflict,
-    /// Whoever asks lacks the right. Clients give up.
+    /// The caller lacks the required permission. Clients give up.
     Unauthorized,
-    /// Admin only: the object to be created is there.
+    /// Admin API only: the object to be created already exists.
     AlreadyExists,
-    /// Admin only: the tenant, namespace or cluster is not there.
+    /// Admin API only: the tenant, namespace or cluster does not exist.
     NotFound,
-    /// Admin only: the object cannot be changed in its present state (connected clients, non-empty namespace).
+    /// Admin API only: the object cannot be changed in its current state (connected clients, non-empty namespace).
     PreconditionFailed,
-    /// Admin only: a value is not acceptable.
+    /// Admin API only: a value is invalid.
     InvalidArgument,
 }
 
-/// A refused request: its kind for the peer's reaction, and a text for a human.
+/// A rejected request: a kind that decides how the client reacts, and a message for humans.
 #[derive(Clone, Debug, thiserror::Error)]
 pub struct BrokerError {
     pub kind: BrokerErrorKind,
     pub message: String,
-    /// Where the admin REST of the broker is that can do it.
+    /// The admin REST address of the broker that can serve the request.
     pub elsewhere: Option<Arc<WebAddress>>,
 }
 
-/// Where the admin REST of a broker is.
+/// The address of a broker's admin REST API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WebAddress {
     pub url: String,
-    /// Over TLS, if it has such a port.
+    /// The HTTPS URL, if the broker has a TLS port.
     pub url_tls: Option<String>,
 }
 
@@ -77,17 +78,19 @@ impl BrokerError {
         Self { kind, message: message.into(), elsewhere: None }
     }
 
-    /// Another broker serves it: `ServiceNotReady`.
+    /// A `ServiceNotReady` error that redirects to the broker at `there`.
     pub fn served_elsewhere(message: impl Into<String>, there: WebAddress) -> Self {
         let elsewhere = Some(there).filter(|there| !there.url.is_empty() || there.url_tls.is_some()).map(Arc::new);
         Self { elsewhere, ..Self::new(BrokerErrorKind::ServiceNotReady, message) }
     }
 
+    /// The `ServiceNotReady` error for requests that arrive while the broker is stopping.
     pub fn stopping() -> Self {
         Self::new(BrokerErrorKind::ServiceNotReady, "the broker is stopping")
     }
 }
 
+/// The `TopicNotFound` error, with Pulsar's message.
 pub fn topic_not_found(topic: &TopicName) -> BrokerError {
     BrokerError::new(BrokerErrorKind::TopicNotFound, format!("Topic {topic} not found"))
 }

@@ -1,4 +1,4 @@
-//! The policies in force for the topics of one namespace, as all who serve them see it.
+//! The effective policies of one namespace's topics, shared by all shards that serve them.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use pulsar_proto::TopicName;
 use crate::limits::SharedLimits;
 use crate::system_topics::is_system;
 
-/// Whoever asks gets the newest. Only asked when a topic opens or its policies change.
+/// The current policies of a namespace and its topics. They are read only when a topic opens or its policies change.
 pub struct InForce {
     state: RwLock<State>,
 }
@@ -21,12 +21,12 @@ struct State {
     of_namespace: Arc<Effective>,
     of_system_topics: Arc<Effective>,
     own: TopicPoliciesTable,
-    /// Of the resource group that the namespace is in.
+    /// The rate limits of the namespace's resource group.
     group: SharedLimits,
 }
 
 impl InForce {
-    /// Nothing is known of policies of single topics yet.
+    /// Creates the state from a namespace's policies, with no topic policies yet.
     pub fn new(of_namespace: Effective, group: SharedLimits) -> Self {
         let of_system_topics = Arc::new(of_namespace.of_system_topic());
         let (of_namespace, own) = (Arc::new(of_namespace), TopicPoliciesTable::default());
@@ -34,7 +34,7 @@ impl InForce {
         Self { state: RwLock::new(state) }
     }
 
-    /// For a topic or one of its partitions.
+    /// The effective policies of a topic or of one of its partitions.
     pub fn of(&self, topic: &TopicName) -> Arc<Effective> {
         let state = self.state.read();
         if is_system(topic) {
@@ -46,17 +46,17 @@ impl InForce {
         }
     }
 
-    /// What has been set for the topic itself.
+    /// The policies that are set on the topic itself.
     pub fn own(&self, topic: &TopicName, scope: Scope) -> Option<Arc<TopicPolicies>> {
         self.state.read().own.get(topic, scope).cloned()
     }
 
-    /// What all topics share with those of the same resource group.
+    /// The rate limits shared by all topics of the namespace's resource group.
     pub fn group(&self) -> SharedLimits {
         self.state.read().group.clone()
     }
 
-    /// The namespace has other policies now.
+    /// Replaces the namespace's policies and its resource group's limits.
     pub fn set_namespace(&self, of_namespace: Effective, group: SharedLimits) {
         let mut state = self.state.write();
         state.group = group;
@@ -64,17 +64,17 @@ impl InForce {
         state.of_namespace = Arc::new(of_namespace);
     }
 
-    /// All policies of topics have been read anew. Whether there are any, or were before.
+    /// Replaces all topic policies after a full reload. Returns whether the old or the new table has any.
     pub fn set_topics(&self, own: TopicPoliciesTable) -> bool {
         let has_some = own.topics().next().is_some();
         let old = std::mem::replace(&mut self.state.write().own, own);
         has_some || old.topics().next().is_some()
     }
 
-    /// One more event about a topic; see [`TopicPoliciesTable::apply`].
+    /// Applies one topic policy event; see [`TopicPoliciesTable::apply`].
     ///
     /// # Errors
-    /// It cannot be read, and has changed nothing.
+    /// The event cannot be decoded. Nothing has changed.
     pub fn apply(&self, key: &str, value: Option<&[u8]>, schema: &Schema) -> Result<Option<TopicName>, EventError> {
         self.state.write().own.apply(key, value, schema)
     }

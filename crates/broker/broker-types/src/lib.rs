@@ -1,7 +1,8 @@
-//! What all rooms of a broker talk in: errors, settings, values.
+//! Errors, settings and value types that all broker crates share.
 //!
-//! Lives here: [`BrokerError`], the settings ([`BrokerConfig`]), limits that topics share, namespaces with their bundles, schemas
-//! as values. Must never know: who stores, serves or asks for them.
+//! The crate contains [`BrokerError`], the settings ([`BrokerConfig`]), rate limits shared between topics, namespaces
+//! with their bundles ([`Namespace`], [`Bundles`]), and schemas as values. It must not depend on the crates that store,
+//! serve or request them. Tests are next to the code.
 
 mod bundle_host;
 mod bundles;
@@ -28,6 +29,7 @@ pub use self::schema::{Schema, SchemaCompatibility, SchemaPlace, SchemaType, Sch
 pub use self::system_topics::{is_coordinator, is_coordinator_log, is_pending_ack_log, is_system};
 pub use self::time_text::{iso, iso_opt, parse_iso};
 
-/// What is published over REST has it before its producer's name. Deduplication leaves such messages alone: each request is a producer of
-/// its own, and would crowd out those that come back, or speak for one of its name.
+/// The prefix of the producer name of messages published over REST. Deduplication ignores these messages: each request
+/// is a producer of its own, and would evict the state of producers that reconnect or alter that of a producer with the
+/// same name.
 pub const REST_PRODUCER: &str = "__rest-";

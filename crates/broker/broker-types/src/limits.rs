@@ -1,11 +1,11 @@
-//! How fast clients may be served: what the broker is set to, and the limits that many topics share.
+//! Rate limits: the broker's settings, and the limiters that many topics share.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rate_limit::{Limit, Rate, Rates};
 
-/// What the broker is set to, for topics whose namespace does not say, and for all of them together.
+/// The broker-wide rate limits, and the defaults for topics without a rate policy.
 #[derive(Clone, Copy, Debug)]
 pub struct RatesConfig {
     /// `brokerPublisherThrottlingMaxMessageRate`, `brokerPublisherThrottlingMaxByteRate`: all topics together.
@@ -18,13 +18,14 @@ pub struct RatesConfig {
     pub dispatch_per_topic: Rates,
     /// `dispatchThrottlingRatePerSubscriptionInMsg`, `dispatchThrottlingRatePerSubscriptionInByte`
     pub dispatch_per_subscription: Rates,
-    /// `dispatchThrottlingRateRelativeToPublishRate`: the last two come on top of what is published.
+    /// `dispatchThrottlingRateRelativeToPublishRate`: the dispatch rates per topic and per subscription are added to
+    /// the publish rate.
     pub dispatch_is_relative: bool,
     /// `dispatchThrottlingOnBatchMessageEnabled`: a batch counts as one message.
     pub dispatch_counts_batches: bool,
-    /// `dispatchThrottlingOnNonBacklogConsumerEnabled`: also subscriptions without a backlog are held up.
+    /// `dispatchThrottlingOnNonBacklogConsumerEnabled`: subscriptions without a backlog are throttled too.
     pub dispatch_without_backlog: bool,
-    /// `subscribeThrottlingRatePerConsumer` in `subscribeRatePeriodPerConsumerInSecond`
+    /// `subscribeThrottlingRatePerConsumer` per `subscribeRatePeriodPerConsumerInSecond`.
     pub subscribe: Option<Rate>,
 }
 
@@ -44,7 +45,7 @@ impl Default for RatesConfig {
     }
 }
 
-/// Limits by which topics are held up together: those of a broker, or of a resource group.
+/// Rate limiters that several topics share: those of a broker or of a resource group.
 #[derive(Clone, Debug, Default)]
 pub struct SharedLimits {
     pub publish: Option<Arc<Limit>>,
@@ -52,15 +53,15 @@ pub struct SharedLimits {
 }
 
 impl SharedLimits {
-    /// `threads`: as in [`Limit::shared`].
+    /// Creates a limiter for each rate that is limited. See [`Limit::shared`] for `threads`.
     pub fn new(publish: Rates, dispatch: Rates, threads: usize) -> Self {
         let limit = |rates: Rates| rates.is_limited().then(|| Arc::new(Limit::shared(rates, threads)));
         Self { publish: limit(publish), dispatch: limit(dispatch) }
     }
 }
 
-/// The time by which limits are kept: one clock for all threads, since limits are shared.
-#[expect(clippy::disallowed_methods, reason = "shells ask for it, and hand it to their cores")]
+/// The monotonic time that rate limiters use. All threads use this one clock because they share limiters.
+#[expect(clippy::disallowed_methods, reason = "drivers read the clock and pass the time to their state machines")]
 pub fn since_start() -> Duration {
     static START: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
     START.elapsed()

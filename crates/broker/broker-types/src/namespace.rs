@@ -1,4 +1,4 @@
-//! A namespace, as everybody who serves its topics knows it.
+//! The in-memory state of a namespace, shared by everything that serves its topics.
 
 use std::sync::OnceLock;
 
@@ -7,15 +7,15 @@ use policies::{AutoTopicCreationOverride, BundlesData, Defaults, Effective, Gran
 use crate::bundles::Bundles;
 use crate::limits::SharedLimits;
 
-/// What is remembered of a namespace.
+/// A namespace's cached policies and bundles.
 #[derive(Debug)]
 pub struct Namespace {
     pub policies: Policies,
     pub local: LocalPolicies,
     pub bundles: Bundles,
-    /// Of its resource group.
+    /// The rate limits of the namespace's resource group.
     pub group: SharedLimits,
-    /// Read when somebody first asks for them.
+    /// The permissions, parsed from `policies` on first use.
     grants: OnceLock<Option<Grants>>,
 }
 
@@ -24,18 +24,18 @@ impl Namespace {
         Namespace { policies, local: LocalPolicies::default(), bundles, group, grants: OnceLock::new() }
     }
 
-    /// For its topics that have no policies of their own.
+    /// The effective policies of topics that have no topic-level policies.
     pub fn in_force(&self, defaults: &Defaults) -> Effective {
         Effective { bookie_affinity: self.local.bookie_affinity_group.clone(), ..defaults.in_namespace(&self.policies) }
     }
 
-    /// Who may do what in it. `None`: they cannot be read, so nothing is granted.
+    /// The permissions granted in the namespace; `None` if they cannot be parsed, in which case nothing is granted.
     pub fn grants(&self) -> Option<&Grants> {
         self.grants.get_or_init(|| Grants::of(&self.policies).ok()).as_ref()
     }
 
-    /// A broker's own namespace: it always exists, has no node in the metadata, is one bundle, and creates topics whatever
-    /// the broker's settings say.
+    /// A broker's heartbeat namespace. It always exists, has no metadata node, has one bundle, and auto-creates topics
+    /// regardless of the broker's settings.
     pub fn heartbeat() -> Namespace {
         let boundaries = ["0x00000000", "0xffffffff"].map(str::to_owned).to_vec();
         let bundles =

@@ -1,10 +1,10 @@
-//! What a schema is, and which versions may follow each other.
+//! Schema types, definitions, versions and compatibility strategies.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// Numbered as on the wire.
+/// The type of a schema, numbered as in the binary protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SchemaType {
     None = 0,
@@ -30,7 +30,7 @@ pub enum SchemaType {
     ProtobufNative = 20,
 }
 
-/// Every type a topic can have, with its name in REST, ordered by number.
+/// Every schema type a topic can have, with its name in the REST API, ordered by number.
 const TYPES: [(SchemaType, &str); 21] = [
     (SchemaType::None, "NONE"),
     (SchemaType::String, "STRING"),
@@ -56,16 +56,17 @@ const TYPES: [(SchemaType, &str); 21] = [
 ];
 
 impl SchemaType {
-    /// `None`: no type a topic can have (clients of AUTO_CONSUME send 21).
+    /// Converts a protocol number. Returns `None` for a type that no topic can have (AUTO_CONSUME clients send 21).
     pub fn from_wire(number: i32) -> Option<Self> {
         TYPES.get(usize::try_from(number).ok()?).map(|(kind, _)| *kind)
     }
 
+    /// The type's number in the binary protocol.
     pub fn wire(self) -> i32 {
         self as i32
     }
 
-    /// As in REST. `BYTES` is what a topic without a type holds.
+    /// Parses a name from the REST API. `BYTES` means no schema.
     pub fn from_name(name: &str) -> Option<Self> {
         if name == "BYTES" {
             return Some(SchemaType::None);
@@ -73,12 +74,13 @@ impl SchemaType {
         TYPES.iter().find(|(_, known)| *known == name).map(|(kind, _)| *kind)
     }
 
+    /// The type's name in the REST API.
     pub fn name(self) -> &'static str {
         TYPES[self as usize].1
     }
 }
 
-/// A definition, as a client gave it.
+/// A schema definition as a client supplied it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schema {
     pub kind: SchemaType,
@@ -88,8 +90,8 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// The data of the two schemas of a KEY_VALUE schema: `length key length value`, big-endian; a length of -1 stands for
-    /// none. `None`: it is not of that form.
+    /// Splits a KEY_VALUE schema into the data of its two schemas. The layout is `length key length value` with
+    /// big-endian lengths, where -1 means absent. Returns `None` if the data does not have that layout.
     pub fn key_and_value(&self) -> Option<(Bytes, Bytes)> {
         let mut rest = self.data.clone();
         let mut take = || {
@@ -105,11 +107,11 @@ impl Schema {
         Some((take()?, take()?))
     }
 
-    /// The data of a KEY_VALUE schema.
+    /// Builds the data of a KEY_VALUE schema; the inverse of [`Self::key_and_value`].
     pub fn join_key_and_value(key: &[u8], value: &[u8]) -> Bytes {
         let mut data = Vec::with_capacity(8 + key.len() + value.len());
         for part in [key, value] {
-            // A schema that large does not get through any door.
+            // No listener accepts a schema large enough to overflow this.
             data.extend(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
             data.extend(part);
         }
@@ -120,7 +122,7 @@ impl Schema {
 /// One version of a topic's schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchemaVersion {
-    /// Counted from 0.
+    /// The version number, counted from 0.
     pub version: i64,
     /// When it was registered, in Unix milliseconds.
     pub registered_ms: i64,
@@ -129,7 +131,7 @@ pub struct SchemaVersion {
     pub schema: Schema,
 }
 
-/// Where the versions of a schema are stored.
+/// The ledger entry in which a schema version is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SchemaPlace {
     pub version: i64,
@@ -137,7 +139,7 @@ pub struct SchemaPlace {
     pub entry: i64,
 }
 
-/// `schemaCompatibilityStrategy`, with the original's names.
+/// Pulsar's schema compatibility strategies (`schemaCompatibilityStrategy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SchemaCompatibility {
     AlwaysIncompatible,
@@ -162,21 +164,25 @@ const NAMES: [(SchemaCompatibility, &str); 8] = [
 ];
 
 impl SchemaCompatibility {
-    /// `None`: `UNDEFINED`, which leaves it to the next level, or no strategy at all.
+    /// Parses a strategy name. Returns `None` for an unknown name and for `UNDEFINED`, which defers to the next policy
+    /// level.
     pub fn from_name(name: &str) -> Option<Self> {
         NAMES.iter().find(|(_, known)| *known == name).map(|(strategy, _)| *strategy)
     }
 
+    /// The strategy's name in policies and settings.
     pub fn name(self) -> &'static str {
         NAMES.iter().find(|(strategy, _)| *strategy == self).map_or("UNDEFINED", |(_, name)| name)
     }
 
+    /// Whether a new schema is checked against all earlier versions, not only the latest.
     pub fn is_transitive(self) -> bool {
         use SchemaCompatibility::{BackwardTransitive, ForwardTransitive, FullTransitive};
         matches!(self, BackwardTransitive | ForwardTransitive | FullTransitive)
     }
 
-    /// For a consumer, it matters that it can read; with the strategies that look at all versions, all of them count.
+    /// The strategy for checking a consumer's schema. A consumer only needs to be able to read, so `Forward`,
+    /// `ForwardTransitive` and `Full` become `Backward`; the other strategies are unchanged.
     pub fn of_consumer(self) -> Self {
         use SchemaCompatibility::{Backward, Forward, ForwardTransitive, Full};
         match self {

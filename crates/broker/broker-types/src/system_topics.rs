@@ -1,8 +1,8 @@
-//! Topics that brokers make for themselves.
+//! Recognizes the system topics, which brokers create for their own use.
 
 use pulsar_proto::TopicName;
 
-/// Topics of the brokers themselves: left out of lists.
+/// Whether this is a system topic. System topics are omitted from topic lists.
 pub fn is_system(topic: &TopicName) -> bool {
     let base = topic.partitioned_topic();
     let name = base.local_name();
@@ -12,18 +12,18 @@ pub fn is_system(topic: &TopicName) -> bool {
         || is_coordinator(topic)
 }
 
-/// Whether the topic is the log of a coordinator. Its entries are records and no messages.
+/// Whether the topic is a transaction coordinator's log, whose entries are records rather than messages.
 pub fn is_coordinator_log(topic: &TopicName) -> bool {
     topic.namespace_str() == "pulsar/system" && topic.local_name().starts_with("__transaction_log_")
 }
 
-/// Whether the name is that of the log of what transactions have acknowledged on a subscription. Opening it as a topic would take it
-/// away from the subscription.
+/// Whether the name is that of a subscription's pending-ack log. Opening it as a topic would take the log away from the
+/// subscription.
 pub fn is_pending_ack_log(topic: &TopicName) -> bool {
     topic.is_persistent() && topic.local_name().ends_with("__transaction_pending_ack")
 }
 
-/// Whether the topic stands for a coordinator of transactions.
+/// Whether the topic represents a transaction coordinator.
 pub fn is_coordinator(topic: &TopicName) -> bool {
     let base = topic.partitioned_topic();
     base.namespace_str() == "pulsar/system" && base.local_name() == "transaction_coordinator_assign"

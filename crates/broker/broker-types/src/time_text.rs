@@ -1,6 +1,7 @@
-//! Times as text.
+//! Formats and parses ISO 8601 timestamps.
 
-/// ISO 8601 in UTC with milliseconds, e.g. `2026-11-30T06:15:36.123Z`; without them when they are 0.
+/// Formats a time as ISO 8601 in UTC, for example `2026-11-30T06:15:36.123Z`. The milliseconds are omitted if they
+/// are 0.
 pub fn iso(unix_ms: u64) -> String {
     let (days, ms_of_day) = (unix_ms / 86_400_000, unix_ms % 86_400_000);
     let (seconds, ms) = (ms_of_day / 1000, ms_of_day % 1000);
@@ -18,11 +19,12 @@ pub fn iso(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}Z")
 }
 
+/// Like [`iso`], for an optional time.
 pub fn iso_opt(unix_ms: Option<u64>) -> Option<String> {
     unix_ms.map(iso)
 }
 
-/// Reads what [`iso`] writes, and other offsets than `Z`: milliseconds since 1970, for times from then on.
+/// Parses an ISO 8601 time with any UTC offset into Unix milliseconds. Returns `None` if it is invalid or before 1970.
 pub fn parse_iso(text: &str) -> Option<u64> {
     let (date, time) = text.split_once('T')?;
     let [year, month, day] = numbers::<3>(date, '-')?;

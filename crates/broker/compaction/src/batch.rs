@@ -1,4 +1,4 @@
-//! Takes messages out of a batch without moving the others: clients know a message by its place in the batch.
+//! Removes messages from a batch without shifting the others, because clients identify a message by its batch index.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -8,20 +8,20 @@ use pulsar_proto::compression::{compress, decompress};
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::{CompressionType, SingleMessageMetadata};
 
-/// What is left of a batch.
+/// The result of filtering a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Left {
     Everything,
     Nothing,
-    /// The block of a batch in which the others are marked as compacted out.
+    /// A new payload block in which the removed messages are marked as compacted out.
     Some(Bytes),
 }
 
-/// The batch is damaged, or larger than we read.
+/// The batch is corrupt or exceeds the size limit.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Unreadable;
 
-/// Leaves in the batch what `stays`. Messages that an earlier compaction took out are not asked for.
+/// Keeps the messages for which `stays` returns true. It is not called for messages that an earlier compaction removed.
 pub(crate) fn thin_out(
     block: &PayloadBlock,
     metadata: &MetadataPeek<'_>,
@@ -32,18 +32,18 @@ pub(crate) fn thin_out(
     let size = metadata.uncompressed_size_bytes as usize;
     let batch = decompress(metadata.compression, &payload, size, max_batch_bytes).map_err(|_| Unreadable)?;
     let mut reader = BatchReader::new(batch.clone(), metadata.messages());
-    // Before anybody is asked: who answers remembers the messages of this batch.
+    // Validate the whole batch first, because `stays` records the messages it is called for.
     if reader.clone().any(|message| message.is_err()) {
         return Err(Unreadable);
     }
-    // Begins with the first message that goes; until then the batch is as it was.
+    // Created at the first removed message; until then the batch is unchanged.
     let mut thinned: Option<BytesMut> = None;
     let mut left = 0;
     for index in 0.. {
         let start = batch.len() - reader.rest().len();
         let Some(message) = reader.next() else { break };
         let single = message.map_err(|_| Unreadable)?.metadata;
-        // As it was written, also the fields that we do not know.
+        // Copy the original bytes, which preserves unknown fields.
         let record = &batch[start..batch.len() - reader.rest().len()];
         let was_out = single.compacted_out();
         let stays = !was_out && stays(index, &single);
@@ -72,27 +72,29 @@ fn put_compacted_out(batch: &mut BytesMut) {
     nothing.encode_raw(batch);
 }
 
-/// `payload_len`: what the batch took before anything was taken out of it.
+/// Builds the payload block of a filtered batch. `payload_len` is the payload's size before filtering.
 fn build(metadata: &[u8], codec: CompressionType, payload_len: usize, batch: &Bytes) -> Bytes {
     let mut metadata = metadata.to_vec();
     let mut payload = compress(codec, batch);
     if codec != CompressionType::None && payload.len() > payload_len.max(SMALL_PAYLOAD) {
-        // Our compressors may do worse than the client's, and a batch that has grown may be more than a consumer takes.
+        // Our compressors may do worse than the client's, and a batch that has grown may exceed a consumer's size
+        // limit.
         let zlib = compress(CompressionType::Zlib, batch);
         if zlib.len() < payload.len() {
             payload = zlib;
             prost::encoding::int32::encode(COMPRESSION, &(CompressionType::Zlib as i32), &mut metadata);
         }
     }
-    // Of a field that comes twice the last one counts, for every reader; so fields that we do not know stay as well.
+    // If a protobuf field occurs twice, every reader uses the last value. Appending it therefore preserves unknown
+    // fields.
     prost::encoding::uint32::encode(UNCOMPRESSED_SIZE, &(batch.len() as u32), &mut metadata);
     PayloadBlock::build_encoded(&metadata, &payload).into_bytes()
 }
 
-/// No consumer's limit is below it.
+/// A payload size that is within every consumer's limit.
 const SMALL_PAYLOAD: usize = 64 * 1024;
 
-/// Fields of `MessageMetadata`.
+/// Protobuf field numbers in `MessageMetadata`.
 const COMPRESSION: u32 = 8;
 const UNCOMPRESSED_SIZE: u32 = 9;
 
@@ -102,7 +104,7 @@ mod tests {
 
     #[test]
     fn a_batch_that_would_grow_takes_the_codec_that_keeps_it_small() {
-        // Digits: a few bits each, which only an entropy coder finds.
+        // Random digits carry a few bits each, which only an entropy coder exploits.
         let mut state = 1u32;
         let digits = std::iter::repeat_with(|| {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -110,7 +112,7 @@ mod tests {
         });
         let batch: Bytes = digits.take(400_000).collect();
         let as_it_is = compress(CompressionType::Lz4, &batch).len();
-        // Producer, sequence id, time, and the codec.
+        // Encodes the producer name, sequence id, publish time and codec.
         let metadata = b"\x0a\x01p\x10\x01\x18\x01\x40\x01";
         for (payload_len, codec) in [(as_it_is, CompressionType::Lz4), (as_it_is - 1, CompressionType::Zlib)] {
             let block = PayloadBlock::parse(build(metadata, CompressionType::Lz4, payload_len, &batch)).unwrap();

@@ -1,4 +1,4 @@
-//! Messages that were too large for one entry: clients put them together again when the last chunk has come.
+//! Tracks chunked messages, which span several entries. Clients reassemble them when the last chunk arrives.
 
 use rustc_hash::FxHashMap;
 
@@ -12,7 +12,7 @@ pub(crate) struct Chunk<'a> {
     pub(crate) count: i32,
 }
 
-/// The chunked messages that have begun and not ended yet.
+/// The chunked messages whose last chunk has not been seen yet.
 #[derive(Debug, Default)]
 pub(crate) struct OpenChunks {
     open: FxHashMap<Key, Open>,
@@ -20,19 +20,19 @@ pub(crate) struct OpenChunks {
 
 #[derive(Debug)]
 struct Open {
-    /// Stands for the whole message.
+    /// The number of the first chunk, which identifies the whole message.
     first: Place,
     next_id: i32,
 }
 
 impl OpenChunks {
-    /// The place of the message that the chunk belongs to, and whether that is whole now.
+    /// Returns the number of the message that the chunk belongs to, and whether that message is now complete.
     ///
-    /// `None`: no client uses this chunk. It came a second time, or one before it is missing.
+    /// Returns `None` for a chunk that no client would use: a duplicate, or one whose predecessor is missing.
     pub(crate) fn add(&mut self, chunk: Chunk<'_>, place: Place) -> Option<(Place, bool)> {
         let message = Key::of(chunk.uuid);
         if chunk.id == 0 {
-            // A producer that lost its connection begins again.
+            // A producer that lost its connection restarts at the first chunk.
             self.open.insert(message, Open { first: place, next_id: 0 });
         }
         let open = self.open.get_mut(&message)?;

@@ -1,11 +1,11 @@
-//! The entries of a compacted ledger, as the original writes them.
+//! The entry format of a compacted ledger, which is the same as Pulsar's.
 //!
 //! | bytes | content |
 //! |--|--|
 //! | 4 | size of the id |
-//! | n | `MessageIdData`: where the entry lies in the topic; the partition is always written, -1 for none |
+//! | n | `MessageIdData`: the entry's position in the topic; the partition is always written, -1 for none |
 //! | 4 | size of the rest |
-//! | … | the topic's entry, perhaps with fewer messages |
+//! | … | the topic's entry, possibly with fewer messages |
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -21,7 +21,7 @@ pub enum EntryError {
     MessageId { reason: String },
 }
 
-/// Wraps an entry of the topic.
+/// Encodes the topic entry `block` at position `at` as an entry of a compacted ledger.
 pub fn encode(at: &MessageId, block: &[u8]) -> Bytes {
     let id = MessageIdData {
         ledger_id: at.ledger_id as u64,
@@ -38,7 +38,7 @@ pub fn encode(at: &MessageId, block: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Where the entry lay in the topic, and what it holds (a slice of what is given).
+/// Returns the entry's position in the topic and its payload block, which is a slice of the input.
 pub fn decode(mut entry: Bytes) -> Result<(MessageId, Bytes), EntryError> {
     let bytes = entry.len();
     let mut field = || {
@@ -56,7 +56,7 @@ const SIZE_LEN: usize = 4;
 mod tests {
     use super::*;
 
-    /// Written by Pulsar 4.0.1 for entry 20:8 of a topic without partitions; 46 bytes follow.
+    /// Written by Pulsar 4.0.1 for entry 20:8 of a non-partitioned topic; 46 bytes follow.
     const HEAD: [u8; 23] = *b"\0\0\0\x0f\x08\x14\x10\x08\x18\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\0\0\x2e";
 
     #[test]

@@ -1,12 +1,16 @@
-//! Compaction of topics: of every key only the newest message stays.
+//! Topic compaction: keeps only the latest message of each key.
 //!
-//! Lives here: the passes over a topic's entries ([`FirstPass`], then [`SecondPass`]), and what the entries of a compacted
-//! ledger look like ([`entry`]). Must never know: ledgers, cursors, clocks; entries come in and go out as bytes.
-//! (What a bookie does to its own files is called compaction, too, and lives in `bookie`.)
+//! The crate contains the passes over a topic's entries ([`FirstPass`], then [`SecondPass`]) and the entry format of a
+//! compacted ledger ([`entry`]). It must not depend on ledgers, cursors or clocks: entries go in and come out as bytes.
+//! A bookie's compaction of its own files is unrelated and lives in `bookie`.
 //!
-//! Invariant: who reads what the second pass gives out, and then the rest of the topic, ends with the same value for every key
-//! as who reads the whole topic.
-//! Tests: `tests/model.rs` (random topics against a map), `tests/rules.rs` (one rule a row), `fuzz/`.
+//! The tests are `tests/model.rs` (random topics compared with a map), `tests/rules.rs` (one rule per row) and `fuzz/`.
+//!
+//! Invariant: reading the output of the second pass and then the rest of the topic yields the same value for every key
+//! as reading the whole topic.
+//!
+//! To change which messages are kept, start in `walk`, `batch` and `chunks`. The `topics` crate decides when a topic is
+//! compacted.
 
 mod batch;
 mod chunks;

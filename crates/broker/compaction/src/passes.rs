@@ -1,7 +1,8 @@
-//! The passes: which message of each key is the newest, then everything that stays.
+//! The two compaction passes: the first finds the latest message of each key, and the second emits the messages to
+//! keep.
 //!
-//! Two, because values may be far larger than memory, and places of messages are not. If even those of all keys are, the first pass is
-//! made several times, each time for a share of the keys.
+//! There are two because the values may be far larger than memory, while message numbers are small. If even the numbers
+//! for all keys do not fit, the first pass is repeated, each time for a subset of the keys.
 
 use bytes::Bytes;
 use pulsar_proto::MessageId;
@@ -10,24 +11,25 @@ use rustc_hash::FxHashMap;
 use crate::entry;
 use crate::walk::{Key, Keyed, Kind, Place, Walk};
 
-/// What the owner of a topic has decided.
+/// The settings of one compaction.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
-    /// `topicCompactionRetainNullKey`: messages without a key stay. Otherwise they go.
+    /// `topicCompactionRetainNullKey`: keep messages without a key instead of removing them.
     pub retain_keyless: bool,
-    /// How many keys one pass remembers; each takes up to [`BYTES_PER_KEY`].
+    /// How many keys one pass tracks; each takes up to [`BYTES_PER_KEY`].
     pub keys_per_pass: usize,
-    /// Batches that are larger once decompressed stay whole.
+    /// Batches larger than this after decompression are kept unchanged.
     pub max_batch_bytes: usize,
 }
 
-/// What the first pass holds in memory for a key, at worst: while its table grows by half, the old one is still there.
+/// The worst-case memory per key in the first pass. It includes the old hash table, which still exists while the table
+/// grows.
 pub const BYTES_PER_KEY: usize = 90;
 
-/// Topics with more keys than so many passes remember are not compacted.
+/// Maximum number of first passes. A topic whose keys need more is not compacted.
 pub const MAX_PASSES: usize = 64;
 
-/// Why there is no compacted ledger this time. The topic is as it was.
+/// Why a compaction failed. The topic is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CompactionError {
     #[error("the topic has too many keys: there is memory for about {max_keys}")]
@@ -36,34 +38,34 @@ pub enum CompactionError {
     TooManyMessages { max_messages: u64 },
     #[error("entry {at} was read after {last}")]
     OutOfOrder { at: MessageId, last: MessageId },
-    #[error("{first} entries up to {first_last:?} were read the first time, {now} up to {now_last:?} later")]
+    #[error("the entries changed between compaction passes: first {first} entries up to {first_last:?}, then {now} up to {now_last:?}")]
     Changed { first: u64, first_last: Option<MessageId>, now: u64, now_last: Option<MessageId> },
 }
 
-/// Sees every entry and remembers the newest message of each key.
+/// Reads every entry and finds the latest message of each key.
 ///
-/// What to give it: the entries of the last compacted ledger, then those of the topic behind them.
+/// Feed it the entries of the previous compacted ledger, then the topic's entries after them.
 #[derive(Debug)]
 pub struct FirstPass {
     rules: Rules,
     walk: Walk,
-    /// Of the keys in `share`.
+    /// The latest message of each key in `subset`.
     newest: FxHashMap<Key, Place>,
     share: Share,
-    /// For later passes.
+    /// The subsets left for later passes.
     shares: Vec<Share>,
-    /// Of the passes before.
+    /// The messages to keep, as found by earlier passes.
     stays: Places,
     seen: Option<Seen>,
 }
 
-/// How many entries there were, and which was the last.
+/// The number of entries in a pass, and the id of the last one.
 type Seen = (u64, Option<MessageId>);
 
-/// What comes after a first pass.
+/// The pass that follows a first pass.
 #[derive(Debug)]
 pub enum Next {
-    /// The same entries again, for other keys.
+    /// Another first pass over the same entries, for other keys.
     Again(FirstPass),
     Second(SecondPass),
 }
@@ -81,7 +83,7 @@ impl FirstPass {
         }
     }
 
-    /// `block`: the entry as it is stored, with or without what the broker wrote in front of it.
+    /// Processes the next entry. `block` is the entry as stored, with or without broker entry metadata.
     pub fn see(&mut self, at: MessageId, block: &Bytes) -> Result<(), CompactionError> {
         let (newest, share) = (&mut self.newest, self.share);
         self.walk.next(at, block, |Keyed { key, place, kind }| {
@@ -103,7 +105,7 @@ impl FirstPass {
             let share = self.share;
             self.newest.retain(|key, _| share.has(*key));
         }
-        // The places take no more than the keys.
+        // The bitmap of messages may use no more memory than the keys.
         let max_messages = (keys_per_pass * BYTES_PER_KEY) as u64 * 8;
         if self.walk.messages() > max_messages {
             return Err(CompactionError::TooManyMessages { max_messages });
@@ -111,15 +113,15 @@ impl FirstPass {
         Ok(())
     }
 
-    /// Everything was seen; now it must come once more, the same entries in the same order.
+    /// Ends the pass. The next pass must be given the same entries in the same order.
     ///
     /// # Errors
-    /// [`CompactionError::Changed`]
+    /// [`CompactionError::Changed`] if this pass saw different entries than the previous one.
     pub fn finish(mut self) -> Result<Next, CompactionError> {
         let seen = self.walk.seen();
         check_same(self.seen.unwrap_or(seen), seen)?;
         self.newest.drain().for_each(|(_, place)| self.stays.add(place));
-        // Their last chunks lie behind the entries seen, so what there is of them is still needed.
+        // The last chunks of these messages come after the compacted range, so their earlier chunks are still needed.
         self.walk.chunks().places().for_each(|place| self.stays.add(place));
         Ok(match self.shares.pop() {
             Some(share) => Next::Again(FirstPass { walk: Walk::new(self.rules), share, seen: Some(seen), ..self }),
@@ -128,7 +130,7 @@ impl FirstPass {
     }
 }
 
-/// Sees the entries for the last time and gives out what stays.
+/// The final pass over the entries, which emits those to keep.
 #[derive(Debug)]
 pub struct SecondPass {
     walk: Walk,
@@ -136,16 +138,16 @@ pub struct SecondPass {
     seen: Seen,
 }
 
-/// What compaction did.
+/// The result of a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
-    /// The last entry seen; `None`: there was none.
+    /// The last entry processed; `None` if there was none.
     pub last: Option<MessageId>,
     pub removed_messages: u64,
 }
 
 impl SecondPass {
-    /// The entry to append to the compacted ledger, if anything of `block` stays.
+    /// Processes the next entry. Returns the entry to append to the compacted ledger, if any of its messages is kept.
     pub fn see(&mut self, at: MessageId, block: &Bytes) -> Result<Option<Bytes>, CompactionError> {
         let stays = &self.stays;
         let left = self.walk.next(at, block, |message| match message.kind {
@@ -155,10 +157,10 @@ impl SecondPass {
         Ok(left.map(|block| entry::encode(&at, &block)))
     }
 
-    /// Only after this may the compacted ledger take the place of what was read.
+    /// Ends the pass. The compacted ledger may replace its input only after this has succeeded.
     ///
     /// # Errors
-    /// [`CompactionError::Changed`]: an entry was missing this time, so what was given out is not the whole.
+    /// [`CompactionError::Changed`] if an entry was missing in this pass, so that the output is incomplete.
     pub fn finish(self) -> Result<Summary, CompactionError> {
         let seen = self.walk.seen();
         check_same(self.seen, seen)?;
@@ -166,7 +168,7 @@ impl SecondPass {
     }
 }
 
-/// Both came in order, and nothing is written between old entries: the same number and the same end are the same entries.
+/// Entries arrive in order and none is inserted between old ones, so an equal count and last id imply the same entries.
 fn check_same((first, first_last): Seen, (now, now_last): Seen) -> Result<(), CompactionError> {
     if (first, first_last) == (now, now_last) {
         return Ok(());
@@ -174,7 +176,7 @@ fn check_same((first, first_last): Seen, (now, now_last): Seen) -> Result<(), Co
     Err(CompactionError::Changed { first, first_last, now, now_last })
 }
 
-/// The keys whose hash has these lowest bits.
+/// The subset of keys whose hash has the given low bits.
 #[derive(Debug, Clone, Copy)]
 struct Share {
     bits: u64,
@@ -188,7 +190,7 @@ impl Share {
         low & self.mask == self.bits
     }
 
-    /// Keeps half of it and gives back the other one, unless it is as small as it may be.
+    /// Keeps one half of the subset and returns the other, or `None` if the subset has its minimum size.
     fn halve(&mut self) -> Option<Share> {
         let bit = self.mask + 1;
         if bit >= MAX_PASSES as u64 {
@@ -199,7 +201,7 @@ impl Share {
     }
 }
 
-/// A set of messages, a bit for each.
+/// A set of messages, stored as one bit each.
 #[derive(Debug, Default)]
 struct Places(Vec<u64>);
 

@@ -1,4 +1,4 @@
-//! What both passes see alike: the messages of a topic one after the other, with their keys.
+//! The traversal that both passes share: visits the messages of a topic in order, with their keys.
 
 use bytes::Bytes;
 use pulsar_proto::message_metadata::MetadataPeek;
@@ -10,7 +10,8 @@ use crate::batch::{Left, thin_out};
 use crate::chunks::{Chunk, OpenChunks};
 use crate::passes::{CompactionError, Rules};
 
-/// A key by its hash: half of a SHA-256, so that no two keys of a topic are ever taken for one. Whoever must tell keys apart keeps only this.
+/// A message key, represented by 128 bits of its SHA-256 so that two keys of a topic never collide in practice. Only
+/// this hash is kept in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Key(pub(crate) [u64; 2]);
 
@@ -22,7 +23,7 @@ impl Key {
     }
 }
 
-/// A message by its number among those seen; every pass numbers them alike.
+/// The ordinal of a message among all messages visited. It is the same in every pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place(pub(crate) u64);
 
@@ -37,13 +38,13 @@ pub(crate) struct Keyed<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
     Value,
-    /// Removes its key, and is not needed itself.
+    /// Deletes its key, and is itself removed.
     Tombstone,
-    /// Comes before the last chunk of a message, which is the value.
+    /// A chunk other than the last. The last chunk counts as the value.
     Beginning,
 }
 
-/// Goes through the entries in order.
+/// Visits the entries in order and numbers their messages.
 #[derive(Debug)]
 pub(crate) struct Walk {
     rules: Rules,
@@ -51,7 +52,8 @@ pub(crate) struct Walk {
     messages: u64,
     last: Option<MessageId>,
     chunks: OpenChunks,
-    /// There was an entry whose keys only its readers know. From then on a tombstone may remove one of them, and must reach them.
+    /// An opaque entry has been seen, whose keys only consumers can read. Later tombstones may refer to those keys, so
+    /// they must be kept.
     was_sealed: bool,
     removed: u64,
 }
@@ -69,12 +71,12 @@ impl Walk {
         }
     }
 
-    /// How many entries were seen, and which was the last.
+    /// The number of entries visited, and the id of the last one.
     pub(crate) fn seen(&self) -> (u64, Option<MessageId>) {
         (self.entries, self.last)
     }
 
-    /// How many messages have a place.
+    /// How many messages have been numbered.
     pub(crate) fn messages(&self) -> u64 {
         self.messages
     }
@@ -83,13 +85,13 @@ impl Walk {
         &self.chunks
     }
 
-    /// How many messages did not stay.
+    /// How many messages have been removed.
     pub(crate) fn removed(&self) -> u64 {
         self.removed
     }
 
-    /// Takes the next entry and gives back what is left of it. Whether a message with a key `stays` is for the pass to say.
-    /// Of transactions it is to be given only what is committed.
+    /// Processes the next entry and returns what remains of it. `stays` decides for each message with a key whether it
+    /// is kept. Transactional entries must be passed only if they are committed.
     pub(crate) fn next(
         &mut self,
         at: MessageId,
@@ -121,7 +123,7 @@ impl Walk {
         if metadata.is_batch() && !metadata.encrypted {
             return self.take_batch(entry, &block, &metadata, stays);
         }
-        // The metadata of a batch name the key of its first message.
+        // An encrypted batch's metadata has only the key of its first message.
         if metadata.is_batch() && (metadata.messages() > 1 || metadata.partition_key.is_none()) {
             return Err(Sealed);
         }
@@ -186,7 +188,7 @@ impl Walk {
     }
 }
 
-/// The place in its batch of the last message that an entry still holds; -1: it is no batch.
+/// The batch index of the last message that an entry still holds, or -1 if the entry is not a batch.
 pub fn last_message(entry: &Bytes, max_batch_bytes: usize) -> i32 {
     let Ok(block) = entry_metadata::strip(entry.clone()).map(PayloadBlock::parse) else { return -1 };
     let Ok(Ok(metadata)) = block.as_ref().map(|block| block.metadata().map(MetadataPeek::parse)) else { return -1 };
@@ -206,7 +208,7 @@ pub fn last_message(entry: &Bytes, max_batch_bytes: usize) -> i32 {
     i32::try_from(last).unwrap_or(i32::MAX)
 }
 
-/// Nobody but the topic's readers can tell which messages an entry holds: it stays as it is.
+/// Marks an entry whose messages the broker cannot read, such as an encrypted batch. The entry is kept unchanged.
 struct Sealed;
 
 fn chunk<'a>(metadata: &MetadataPeek<'a>) -> Option<Chunk<'a>> {
@@ -214,15 +216,15 @@ fn chunk<'a>(metadata: &MetadataPeek<'a>) -> Option<Chunk<'a>> {
     Some(Chunk { uuid: metadata.uuid?, id: metadata.chunk_id?, count })
 }
 
-/// Whether a message outside of batches has no value. Not every client says so in `null_value`.
+/// Whether a non-batched message has no value. Not every client sets `null_value`.
 fn is_tombstone(metadata: &MetadataPeek<'_>, payload_len: usize) -> bool {
     let is_empty = match metadata.compression {
-        // What codecs make of nothing is not empty.
+        // Compressing an empty payload yields bytes, so compressed messages use the uncompressed size.
         CompressionType::None => payload_len <= if metadata.encrypted { GCM_TAG_LEN } else { 0 },
         _ => metadata.uncompressed_size_bytes == 0,
     };
     metadata.null_value || is_empty
 }
 
-/// What encryption (AES-GCM, in every client) adds to a payload.
+/// The bytes that encryption (AES-GCM in every client) adds to a payload.
 const GCM_TAG_LEN: usize = 16;

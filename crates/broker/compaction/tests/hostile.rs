@@ -1,4 +1,4 @@
-//! Bytes of strangers: no entry makes compaction panic, and the second pass agrees with the first.
+//! Tests with untrusted input: no entry makes compaction panic, and the second pass agrees with the first.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

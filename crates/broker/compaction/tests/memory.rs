@@ -1,4 +1,4 @@
-//! What a key takes in memory, counted by the allocator.
+//! Measures the memory per key with a counting allocator.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -40,7 +40,7 @@ static ALLOCATOR: Counting = Counting;
 
 #[test]
 fn a_key_takes_no_more_than_is_said() {
-    // The table has just grown: nowhere is it larger for what it holds.
+    // With this many keys the hash table has just grown, which is the worst case per key.
     let keys = (1 << 18) / 8 * 7 + 1;
     let before = LIVE_BYTES.get();
     PEAK_BYTES.set(before);

@@ -1,5 +1,5 @@
-//! Random topics, compacted again and again while they grow: whoever reads the compacted part and then the rest has the same map
-//! as whoever reads everything.
+//! Compacts random topics repeatedly while they grow. Reading the compacted part and then the rest must yield the same
+//! map as reading everything.
 
 use bytes::Bytes;
 use compaction::{FirstPass, Next, Rules};
@@ -15,7 +15,7 @@ enum Write {
     Single(Message, CompressionType),
     Batch(Vec<Message>, CompressionType),
     Sealed(Vec<Message>),
-    /// The next chunk of the message that a producer is writing, or the first one again.
+    /// The next chunk of a producer's current message, or with `again` its first chunk once more.
     Chunk {
         producer: usize,
         again: bool,
@@ -46,7 +46,7 @@ fn any_write() -> impl Strategy<Value = Write> {
 const CHUNKS: i32 = 3;
 
 fn write(writes: &[Write]) -> Vec<Entry> {
-    // Which message each producer is at, and its next chunk.
+    // Each producer's current message and next chunk.
     let mut chunked = [(0, 0); 2];
     let entry = |(number, write): (usize, &Write)| {
         let block: Bytes = match write {
@@ -87,13 +87,13 @@ proptest! {
             compacted = compact(RULES, &compacted).unwrap().0;
             prop_assert_eq!(view(compacted.iter().chain(&topic[horizon..])), view(&topic));
             if horizon == topic.len() {
-                // With as little memory as possible it is the same.
+                // The result is the same with minimal memory.
                 let one_by_one = compact(Rules { keys_per_pass: 4, ..RULES }, &topic[..horizon]).unwrap().0;
                 let at_once = compact(RULES, &topic[..horizon]).unwrap().0;
                 prop_assert_eq!(one_by_one, at_once);
             }
         }
-        // Nothing is left to take out.
+        // Compacting again removes nothing.
         prop_assert_eq!(&compact(RULES, &compacted).unwrap().0, &compacted);
         if writes.iter().all(|write| matches!(write, Write::Single(..) | Write::Batch(..) | Write::Marker)) {
             let left: usize = compacted.iter().map(|(_, block)| messages(block).len()).sum();
@@ -101,7 +101,7 @@ proptest! {
         }
     }
 
-    /// A compaction that ends half-way leaves nothing behind: the next one gives out the same bytes.
+    /// An interrupted compaction has no side effects: the next one produces the same bytes.
     #[test]
     fn begun_anew(writes in vec(any_write(), 1..20), stop: prop::sample::Index) {
         let topic = write(&writes);
@@ -116,7 +116,7 @@ proptest! {
             for (at, block) in &topic[..stop] {
                 second.see(*at, block).unwrap();
             }
-            prop_assert!(second.finish().is_err(), "what is not whole must not be used");
+            prop_assert!(second.finish().is_err(), "an incomplete result must not be used");
         }
         prop_assert_eq!(compact(RULES, &topic).unwrap(), whole);
     }

@@ -1,4 +1,4 @@
-//! One rule a row.
+//! Table tests of the compaction rules, one rule per row.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
@@ -28,7 +28,7 @@ fn entries(text: &str) -> Vec<Entry> {
     number(&text.split_whitespace().map(entry).collect::<Vec<_>>())
 }
 
-/// What stays: entry number, index in the batch, message.
+/// Formats the remaining messages as `entry.batch_index:key=value`.
 fn show(compacted: &[Entry]) -> String {
     let mut shown = Vec::new();
     for (at, block) in compacted {
@@ -50,18 +50,18 @@ fn newest_message_of_each_key() {
     check(false, "", "");
     check(false, "a=1 b=1 a=2", "1.0:b=1 2.0:a=2");
     check(false, "a=1,b=1,a=2 b=2,c=1", "0.2:a=2 1.0:b=2 1.1:c=1");
-    // Tombstones go, and take their key along. A batch that loses everything is no entry any more.
+    // A tombstone is removed together with its key. A batch that loses all its messages is dropped.
     check(false, "a=1 b=1 a=", "1.0:b=1");
     check(false, "a=1,b=1 a=,b= c=1", "2.0:c=1");
     check(false, "a=1 a= a=2", "2.0:a=2");
     check(false, "a= b=", "");
-    // Without a key.
+    // Messages without a key.
     check(false, "=1 a=1,=2 =3,=4", "1.0:a=1");
     check(true, "=1 a=1,=2 a=2 =3,=4", "0.0:=1 1.1:=2 2.0:a=2 3.0:=3 3.1:=4");
-    // Nobody can look into an encrypted batch, so it stays, and with it every later tombstone: it may be for a key in there.
+    // An encrypted batch is opaque, so it is kept, and so is every later tombstone, which may refer to one of its keys.
     check(false, "a=1 !a=2,b=2 b= a=3", "1.0:a=2 1.1:b=2 2.0:b= 3.0:a=3");
     check(false, "b= !a=1,b=1 b=,c=1", "1.0:a=1 1.1:b=1 2.0:b= 2.1:c=1");
-    // The key of a single message is known.
+    // The key of an encrypted batch with a single message is known.
     check(false, "!a=1 !b=1 a=2", "1.0:b=1 2.0:a=2");
 }
 
@@ -96,7 +96,7 @@ fn chunked_messages_stay_whole_or_go_whole() {
     }
     check(&[&zero, &other, &one, &two], &[0, 1, 2, 3]);
     check(&[&zero, &one, &two, &next], &[3]);
-    // It counts when it is whole.
+    // A chunked message takes effect at its last chunk.
     check(&[&zero, &one, &next, &two], &[0, 1, 3]);
     // The last chunk is still to come: both values are needed.
     check(&[&next, &zero, &one], &[0, 1, 2]);
@@ -114,7 +114,7 @@ fn a_thinned_batch_is_otherwise_as_it_was() {
     for codec in [PLAIN, CompressionType::Lz4, CompressionType::Zlib, CompressionType::Zstd, CompressionType::Snappy] {
         let mut encoded = MessageMetadata { event_time: Some(5), num_messages_in_batch: Some(3), ..metadata() };
         let whole = batch(&all, codec, encoded.clone());
-        // A field of a later version behind the others, and what the broker writes before an entry.
+        // Add an unknown field from a later protocol version, and broker entry metadata.
         let parsed = PayloadBlock::parse(whole).unwrap();
         let unknown = [0xfa, 0x07, 1, b'x'];
         let metadata_bytes = [parsed.metadata().unwrap(), &unknown].concat();
@@ -139,7 +139,7 @@ fn a_thinned_batch_is_otherwise_as_it_was() {
         (encoded.compression, encoded.uncompressed_size) = (None, None);
         assert_eq!(metadata, encoded);
 
-        // Nothing to take out: not a byte changes.
+        // If nothing is removed, the entry is byte for byte the same.
         assert_eq!(compact(RULES, &number(std::slice::from_ref(&whole))).unwrap().0[0].1, whole);
     }
 }

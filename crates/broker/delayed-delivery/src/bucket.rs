@@ -1,4 +1,4 @@
-//! A sealed bucket, and how far it has been handed out.
+//! A sealed bucket and the progress of releasing its entries.
 
 use std::collections::VecDeque;
 
@@ -12,16 +12,16 @@ use crate::{Cursor, Delay};
 pub(crate) struct Bucket {
     pub summary: Summary,
     pub home: Home,
-    /// What is left of the segment before `next_segment`.
+    /// The unreleased delays of the segment before `next_segment`.
     loaded: VecDeque<Delay>,
     next_segment: usize,
-    /// So many segments, and so many chunks of positions, are known to be acknowledged.
+    /// The number of leading segments, and (next field) of leading position chunks, known to be fully acknowledged.
     acked_segments: usize,
     acked_chunks: usize,
 }
 
 pub(crate) enum Home {
-    /// The entries of a ledger that is not written yet.
+    /// The encoded entries of a bucket whose ledger is not written yet.
     Memory(Vec<Bytes>),
     Ledger(LedgerId),
 }
@@ -31,14 +31,15 @@ impl Bucket {
         Self { summary, home, loaded: VecDeque::new(), next_segment: 0, acked_segments: 0, acked_chunks: 0 }
     }
 
-    /// Delays not handed out whose time lies behind this one. A segment that is not loaded is due with its first.
+    /// The number of unreleased delays that are due after `now_ms`. An unloaded segment counts as due when its first
+    /// delay is.
     pub(crate) fn later_than(&self, now_ms: u64) -> usize {
         let loaded = self.loaded.len() - self.loaded.partition_point(|delay| delay.at_ms <= now_ms);
         let begun = self.summary.begins_ms.partition_point(|at_ms| *at_ms <= now_ms);
         loaded + self.summary.entries_from(self.next_segment.max(begun))
     }
 
-    /// Time and position of the next one. Before its segment is loaded the position may be too low.
+    /// The time and position of the next delay. Until its segment is loaded, the position is only a lower bound.
     pub(crate) fn head(&self) -> Option<(u64, Position)> {
         match self.loaded.front() {
             Some(delay) => Some((delay.at_ms, delay.position)),
@@ -46,12 +47,12 @@ impl Bucket {
         }
     }
 
-    /// The segment without which it cannot go on.
+    /// The segment that must be loaded before the next delay can be released.
     pub(crate) fn lacks(&self) -> Option<usize> {
         (self.loaded.is_empty() && self.summary.entries_from(self.next_segment) > 0).then_some(self.next_segment)
     }
 
-    /// Takes the segment that it [lacks](Self::lacks).
+    /// Loads the segment that [`Self::missing_segment`] named.
     pub(crate) fn load(&mut self, mut delays: Vec<Delay>, cursor: &impl Cursor) {
         delays.retain(|delay| !cursor.is_acked(delay.position));
         if delays.is_empty() && self.acked_segments == self.next_segment {

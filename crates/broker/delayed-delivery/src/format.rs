@@ -1,12 +1,12 @@
-//! A bucket as the entries of a ledger: its segments in the order of time, then its summary. A ledger that does not end with a
-//! summary was not written to its end.
+//! The encoding of a bucket as ledger entries: its segments in time order, then its summary. A ledger that does not end
+//! with a summary is incomplete.
 //!
-//! | entry | bytes; numbers are varints of protobuf |
+//! | entry | bytes; numbers are protobuf varints |
 //! |---|---|
-//! | segment | `HDs`, version 1; for each delay: time less the one before, ledger, entry, and 4 bytes of key hash (big-endian) |
-//! | summary | `HDb`, version 1; delays in a full segment; number of segments; for each its first time less the one before; for each run of neighbouring positions: ledger less the one before, first entry less the end of the run before in that ledger, length |
+//! | segment | `HDs`, version 1; for each delay: time minus the previous time, ledger id, entry id, and the 4-byte key hash (big-endian) |
+//! | summary | `HDb`, version 1; delays per full segment; number of segments; for each segment, its first time minus that of the previous segment; for each run of consecutive positions: ledger id minus the previous one, first entry id minus the end of the previous run in that ledger, length |
 //!
-//! The cursor names its ledgers in the property [`PROPERTY`]: their ids in decimal, with commas between.
+//! The cursor lists the index's ledgers in the property [`PROPERTY`], as comma-separated decimal ids.
 
 use std::collections::BTreeSet;
 
@@ -18,28 +18,32 @@ use prost::encoding::{decode_varint, encode_varint};
 use crate::Delay;
 use crate::positions::{Positions, has_bit};
 
-/// The original keeps what has this prefix when users replace the properties of a subscription.
+/// The cursor property that lists the index's ledgers. Pulsar preserves properties with this prefix when users replace
+/// a subscription's properties.
 pub const PROPERTY: &str = "#pulsar.internal.hulse.delays";
 
-/// Delays in one bucket.
+/// Maximum number of delays in one bucket.
 pub const MAX_ENTRIES: usize = 200_000;
 
 const SEGMENT: &[u8] = b"HDs";
 const SUMMARY: &[u8] = b"HDb";
 const VERSION: u8 = 1;
 
-/// Of ids of entries: there is room to count on.
+/// Maximum entry id, low enough that arithmetic on ids cannot overflow.
 const MAX_ENTRY_ID: u64 = 1 << 62;
 
+/// Why bytes cannot be decoded as part of a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    #[error("the index of delayed messages has format {0}, and only {VERSION} is known")]
+    #[error("the delayed-delivery index has format version {0}, but only version {VERSION} is supported")]
     Version(u8),
-    #[error("the bytes are no part of an index of delayed messages")]
+    #[error("the delayed-delivery index is corrupt")]
     Malformed,
 }
 
-/// What stays in memory of a bucket. Invariant: it has an entry, and as many segments as its entries need.
+/// The part of a bucket that stays in memory.
+///
+/// Invariant: it has at least one delay, and exactly as many segments as its delays need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub(crate) positions: Positions,
@@ -51,7 +55,8 @@ pub struct Summary {
     entries: usize,
 }
 
-/// The entries of a bucket. `delays`: in order, 1 to [`MAX_ENTRIES`], no position twice.
+/// Encodes a bucket as ledger entries. `delays` must be sorted and hold 1 to [`MAX_ENTRIES`] delays with distinct
+/// positions.
 pub fn write(delays: &[Delay], segment_entries: usize) -> Vec<Bytes> {
     let mut summary = [SUMMARY, &[VERSION]].concat();
     let mut put = |number: u64| encode_varint(number, &mut summary);
@@ -87,6 +92,7 @@ fn write_segment(delays: &[Delay]) -> Bytes {
     bytes.into()
 }
 
+/// Decodes the delays of one segment entry.
 pub fn read_segment(bytes: &[u8]) -> Result<Vec<Delay>, FormatError> {
     let mut rest = body(bytes, SEGMENT)?;
     let (mut delays, mut at_ms) = (Vec::new(), 0);
@@ -102,6 +108,7 @@ pub fn read_segment(bytes: &[u8]) -> Result<Vec<Delay>, FormatError> {
 }
 
 impl Summary {
+    /// Decodes and validates a bucket's summary entry.
     pub fn read(bytes: &[u8]) -> Result<Self, FormatError> {
         let rest = &mut body(bytes, SUMMARY)?;
         let segment_entries = number(rest, MAX_ENTRIES as u64)? as usize;
@@ -132,15 +139,17 @@ impl Summary {
         Ok(Self { positions, first, last: Position::new(ledger, end - 1), begins_ms, segment_entries, entries })
     }
 
+    /// The number of delays in the bucket.
     pub fn entries(&self) -> usize {
         self.entries
     }
 
+    /// Whether the bucket has a delay for this position.
     pub fn covers(&self, position: Position) -> bool {
         has_bit(self.positions.word(position), position)
     }
 
-    /// Whether these can be the segment of that index.
+    /// Whether `delays` are consistent with what the summary says about segment number `segment`.
     pub fn agrees_with(&self, segment: usize, delays: &[Delay]) -> bool {
         delays.len() == self.entries_from(segment).min(self.segment_entries)
             && delays.first().map(|first| &first.at_ms) == self.begins_ms.get(segment)
@@ -148,19 +157,19 @@ impl Summary {
             && delays.iter().all(|delay| self.covers(delay.position))
     }
 
-    /// In that segment and those behind it.
+    /// The number of delays in `segment` and all later segments.
     pub(crate) fn entries_from(&self, segment: usize) -> usize {
         self.entries.saturating_sub(segment * self.segment_entries)
     }
 }
 
-/// The value of [`PROPERTY`]; `None`: there is none.
+/// Encodes the value of [`PROPERTY`]; `None` if there are no ledgers.
 pub fn write_names(ledgers: &BTreeSet<LedgerId>) -> Option<String> {
     let names: Vec<String> = ledgers.iter().map(|ledger| ledger.0.to_string()).collect();
     (!names.is_empty()).then(|| names.join(","))
 }
 
-/// What is no id is left out.
+/// Decodes the value of [`PROPERTY`], ignoring items that are not valid ledger ids.
 pub fn read_names(value: &str) -> BTreeSet<LedgerId> {
     value.split(',').filter_map(|name| name.parse().ok()).filter(|id| *id >= 0).map(LedgerId).collect()
 }

@@ -1,4 +1,4 @@
-//! The index as the reader of a subscription sees it; how buckets get into ledgers and out of them is in [`storage`].
+//! The index as a subscription's reader uses it. [`storage`] writes, loads and deletes the buckets' ledgers.
 
 mod storage;
 
@@ -15,70 +15,73 @@ use crate::{Cursor, Delay};
 
 pub use self::storage::{Done, Failure, Job};
 
-/// Delays that are in no bucket, about 60 bytes each. If there are more, reading has to wait.
+/// Maximum number of delays in the open bucket, at about 60 bytes each. At this limit the reader has to wait.
 pub const MAX_OPEN: usize = 100_000;
 
-/// The delays of one subscription.
+/// The delayed entries of one subscription.
 ///
-/// Its reader goes through the log once, from [`Index::rewind`] on. It leaves out what a bucket covers, and inserts what it finds
-/// before its time. [`Index::take_due`] hands out both, and only what the reader has passed: no earlier entry of a key is still unread.
+/// The subscription's reader goes through the log once after each [`Index::rewind`]. It skips the entries that a bucket
+/// covers and inserts those it finds before their delivery time. [`Index::take_due`] releases both kinds, but only
+/// entries that the reader has passed, so no earlier entry of the same key is still unread.
 ///
-/// Invariant: a bucket is in `ahead`, or in `heads`, or has handed out everything.
+/// Invariant: a bucket is in `ahead`, is in `heads`, or has released all its entries.
 #[derive(Default)]
 pub struct Index {
-    /// The open bucket. It is not stored: its entries are found in the log again.
+    /// The open bucket. It is not stored, because its entries can be found in the log again.
     open: BTreeSet<Delay>,
     buckets: BTreeMap<Number, Bucket>,
     last_number: Number,
     /// Buckets that the reader has not passed, by their first positions.
     ahead: BTreeSet<(Position, Number)>,
-    /// The others, by [`Bucket::head`].
+    /// The buckets that the reader has passed, ordered by [`Bucket::head`].
     heads: BTreeSet<((u64, Position), Number)>,
-    /// What is due until then may be handed out, so its segments are wanted.
+    /// Entries due up to this time may be released, so their segments must be loaded.
     until_ms: u64,
     storage: Storage,
 }
 
-/// Of a bucket, in memory only.
+/// Identifies a bucket in memory; it is never stored.
 type Number = u64;
 
 impl Index {
-    /// Of a cursor that names these ledgers.
+    /// Creates the index of a cursor that lists these ledgers.
     pub fn stored_in(ledgers: BTreeSet<LedgerId>) -> Self {
         Self { storage: Storage::new(ledgers), ..Self::default() }
     }
 
-    /// Delays whose time has not come. Those in buckets count until their segment is due, even if they are acknowledged.
+    /// The number of delays that are not due yet. Delays in buckets count until their segment is due, even if they are
+    /// acknowledged.
     pub fn waiting(&self, now_ms: u64) -> usize {
         let overdue = self.open.iter().take_while(|delay| delay.at_ms <= now_ms).count();
         self.open.len() - overdue + self.buckets.values().map(|bucket| bucket.later_than(now_ms)).sum::<usize>()
     }
 
+    /// Whether the index has any sealed bucket.
     pub fn has_buckets(&self) -> bool {
         !self.buckets.is_empty()
     }
 
-    /// It knows of no entry, and is not about to.
+    /// Whether the index has no entries and no bucket is being opened.
     pub fn is_empty(&self) -> bool {
         self.open.is_empty() && self.buckets.is_empty() && !self.is_opening()
     }
 
-    /// The reader must not go on now.
+    /// Whether the reader must wait, because buckets are being opened or the open bucket is full.
     pub fn holds_reader_up(&self) -> bool {
         self.is_opening() || self.open.len() >= MAX_OPEN
     }
 
-    /// The reader has found an entry before its time.
+    /// Adds an entry that the reader found before its delivery time.
     pub fn insert(&mut self, delay: Delay) {
         self.open.insert(delay);
     }
 
-    /// Whether the reader leaves this entry out.
+    /// Whether a bucket covers this entry, so that the reader skips it.
     pub fn covers(&self, position: Position) -> bool {
         has_bit(self.covered_word(position), position)
     }
 
-    /// The reader has come to `from`. Answers where it goes on: at the first entry that is neither acknowledged nor covered.
+    /// Advances the reader from `from`. Returns the first entry that is neither acknowledged nor covered.
     pub fn step_over(&mut self, from: Position, cursor: &impl Cursor) -> Position {
         let mut at = from;
         loop {
@@ -92,7 +95,7 @@ impl Index {
         }
     }
 
-    /// Buckets ahead that begin at or before a position.
+    /// The buckets in `ahead` that begin at or before `position`.
     fn begun(&self, position: Position) -> impl Iterator<Item = (Number, &Bucket)> {
         self.ahead.range(..=(position, Number::MAX)).map(|(_, number)| (*number, &self.buckets[number]))
     }
@@ -101,9 +104,9 @@ impl Index {
         self.begun(position).fold(0, |word, (_, bucket)| word | bucket.summary.positions.word(position))
     }
 
-    /// The reader has dealt with all before this position.
+    /// Records that the reader has handled all entries before `at`.
     pub fn pass(&mut self, at: Position) {
-        // Buckets that overlap are passed together: either may have an earlier entry of the other's keys.
+        // Overlapping buckets are passed together, because either may hold an earlier entry for the other's keys.
         let (mut passed, mut whole, mut end) = (Vec::new(), 0, None);
         for (number, Bucket { summary, .. }) in self.begun(at) {
             if end < Some(summary.first) {
@@ -123,19 +126,19 @@ impl Index {
         }
     }
 
-    /// The earliest time of what the reader has passed.
+    /// The earliest delivery time among the entries that the reader has passed.
     pub fn first_ms(&self) -> Option<u64> {
         let sealed = self.heads.first().map(|((at_ms, _), _)| *at_ms);
         self.open.first().map(|delay| delay.at_ms).into_iter().chain(sealed).min()
     }
 
-    /// The bucket whose turn it is, unless that is the open one.
+    /// The sealed bucket with the next delay; `None` if the next delay is in the open bucket.
     fn first_bucket(&self) -> Option<Number> {
         let (head, number) = self.heads.first()?;
         self.open.first().is_none_or(|open| *head <= (open.at_ms, open.position)).then_some(*number)
     }
 
-    /// What is due cannot be handed out before a [`Job`] is done.
+    /// Whether a due entry cannot be released until a [`Job`] has loaded its segment.
     pub fn waits_for_segment(&self) -> bool {
         self.first_bucket().and_then(|number| self.wanted_segment(number)).is_some()
     }
@@ -146,8 +149,8 @@ impl Index {
         (bucket.head()?.0 <= self.until_ms).then_some((ledger, bucket.lacks()?))
     }
 
-    /// The next that is due until then, in order. It may have been acknowledged meanwhile, and it comes twice where a crash has left
-    /// it in two buckets.
+    /// Releases the next delay that is due by `until_ms`, in time order. It may have been acknowledged meanwhile, and
+    /// it is returned twice if a crash has left it in two buckets.
     pub fn take_due(&mut self, until_ms: u64, cursor: &impl Cursor) -> Option<Delay> {
         self.until_ms = until_ms;
         while self.first_ms()? <= until_ms {
@@ -157,7 +160,7 @@ impl Index {
                 (None, _) => return self.advance(number, Bucket::pop),
                 (Some(_), Home::Ledger(_)) => return None,
                 (Some(segment), Home::Memory(entries)) => {
-                    read_segment(&entries[segment]).expect("it has never left this process")
+                    read_segment(&entries[segment]).expect("this process encoded the segment and kept it in memory")
                 }
             };
             self.advance(number, |bucket| bucket.load(delays, cursor));
@@ -165,21 +168,22 @@ impl Index {
         None
     }
 
-    /// Does to a bucket what changes its head.
+    /// Applies a change that may move a bucket's head, and updates `heads`.
     fn advance<R>(&mut self, number: Number, change: impl FnOnce(&mut Bucket) -> R) -> R {
-        let bucket = self.buckets.get_mut(&number).expect("the caller has just looked at it");
+        let bucket = self.buckets.get_mut(&number).expect("the caller has just looked the bucket up");
         let is_passed = bucket.head().is_some_and(|head| self.heads.remove(&(head, number)));
         let result = change(bucket);
         self.heads.extend(bucket.head().filter(|_| is_passed).map(|head| (head, number)));
         result
     }
 
-    /// Everything up to and including this is acknowledged.
+    /// Drops the open bucket's delays up to and including `position`, which are acknowledged.
     pub fn acked_up_to(&mut self, position: Position) {
         self.open.retain(|delay| delay.position > position);
     }
 
-    /// The reader begins anew, and all that is not acknowledged is handed out again. The cursor has not gone back.
+    /// Restarts the reader, so that all unacknowledged entries are released again. The cursor must not have moved
+    /// backwards.
     pub fn rewind(&mut self) {
         self.open.clear();
         self.heads.clear();
@@ -187,14 +191,14 @@ impl Index {
         self.ahead = self.buckets.iter().map(|(number, bucket)| (bucket.summary.first, *number)).collect();
     }
 
-    /// Forgets all entries, and lets the ledgers go. The reader has to begin anew.
+    /// Forgets all entries and schedules the ledgers for deletion. The reader must restart.
     pub fn discard(&mut self) {
         self.open.clear();
         Vec::from_iter(self.buckets.keys().copied()).into_iter().for_each(|number| self.remove(number));
         self.storage.discard();
     }
 
-    /// To be called every second or so: buckets go of which all is acknowledged, and what has failed is tried again.
+    /// Removes fully acknowledged buckets and retries failed jobs. Call this about once a second.
     pub fn tick(&mut self, cursor: &impl Cursor) {
         let acked = self.buckets.iter_mut().filter_map(|(number, bucket)| bucket.is_acked(cursor).then_some(*number));
         Vec::from_iter(acked).into_iter().for_each(|number| self.remove(number));

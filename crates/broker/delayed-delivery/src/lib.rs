@@ -1,11 +1,22 @@
-//! Which entries of a subscription wait for their time: an index that lies mostly in ledgers.
+//! The delayed-delivery index of a subscription: which entries wait for their delivery time. Most of the index is
+//! stored in ledgers, one per *bucket*.
 //!
-//! Lives here: [`Index`], a plain core that asks for [`Job`]s, and the bytes of its buckets ([`mod@format`]).
-//! Must never know: consumers, bookies, the metadata store, clocks.
-//! Tests: `tests/model.rs` plays seeded histories with a crash at every step; `tests/format.rs` has the golden bytes.
+//! The crate contains [`Index`], a state machine that requests I/O as [`Job`]s, and the encoding of its buckets
+//! ([`mod@format`]). It must not depend on consumers, bookies, the metadata store or clocks. `tests/model.rs` runs
+//! seeded histories with a crash at every step; `tests/format.rs` has the golden bytes.
 //!
-//! **Invariant:** a bucket says only what the log says, too: when which entry is due. What is done with only the cursor knows. So a
-//! bucket is right wherever anybody has moved the cursor, and any bucket may be lost.
+//! # Invariants
+//!
+//! - A bucket records only what the log also says: when each entry is due. Only the cursor knows what is acknowledged.
+//!   A bucket is therefore correct wherever the cursor has been moved, and any bucket may be lost.
+//! - The cursor lists a bucket's ledger from before the ledger is created until after it is deleted.
+//!
+//! # Where to start
+//!
+//! - To change when entries are released, start in `index`.
+//! - To change how buckets are written, loaded and deleted, start in `index::storage`. The `topics` crate performs the
+//!   jobs.
+//! - To change the stored bytes, start in [`mod@format`] and raise the format version.
 
 pub mod format;
 
@@ -17,21 +28,21 @@ use managed_ledger::Position;
 
 pub use self::index::{Done, Failure, Index, Job, MAX_OPEN};
 
-/// An entry that waits. They are ordered as they fall due.
+/// A delayed entry. Delays are ordered by delivery time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Delay {
-    /// In Unix milliseconds.
+    /// The delivery time, in Unix milliseconds.
     pub at_ms: u64,
     pub position: Position,
     pub key_hash: u32,
 }
 
-/// What the subscription has acknowledged.
+/// The subscription's acknowledgement state, as the index needs it.
 pub trait Cursor {
-    /// The first entry at or after `from` that is not acknowledged; past the end, where the next one will lie.
+    /// The first unacknowledged entry at or after `from`, or the next position to be written if there is none.
     fn next_unacked(&self, from: Position) -> Position;
 
-    /// Of the 64 entries among which this one is, from a multiple of 64 on, those that are acknowledged, as bits.
+    /// A bit set of the acknowledged entries in the aligned group of 64 entries that contains `position`.
     fn acked_word(&self, position: Position) -> u64;
 
     fn is_acked(&self, position: Position) -> bool {

@@ -1,4 +1,5 @@
-//! A set of positions in a bit for each entry of the stretches that it touches, as a cursor keeps them.
+//! A set of positions stored as a bitmap, with one bit per entry in each chunk that it touches, like a cursor's
+//! acknowledgements.
 
 use managed_ledger::Position;
 
@@ -7,14 +8,16 @@ use crate::Cursor;
 const WORDS: usize = 16;
 const CHUNK: i64 = 64 * WORDS as i64;
 
-/// Invariant: chunks are in order, and none is empty.
+/// A set of positions.
+///
+/// Invariant: the chunks are sorted, and none is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Positions {
     chunks: Vec<(Position, [u64; WORDS])>,
 }
 
 impl Positions {
-    /// Adds entries `first..end` of a ledger, which lie behind all others.
+    /// Adds entries `first..end` of a ledger. They must come after all positions already in the set.
     pub(crate) fn push(&mut self, ledger: i64, mut first: i64, end: i64) {
         while first < end {
             let (start, index) = split(Position::new(ledger, first));
@@ -29,13 +32,14 @@ impl Positions {
         }
     }
 
-    /// As [`Cursor::acked_word`].
+    /// The 64-bit group that contains `position`, laid out like [`Cursor::acked_word`].
     pub(crate) fn word(&self, position: Position) -> u64 {
         let (start, index) = split(position);
         self.chunks.binary_search_by_key(&start, |(start, _)| *start).map_or(0, |at| self.chunks[at].1[index])
     }
 
-    /// Whether all are acknowledged. `known`: so many chunks were at the last look.
+    /// Whether all positions are acknowledged. `known` counts the leading chunks already found acknowledged, and is
+    /// updated.
     pub(crate) fn are_acked(&self, known: &mut usize, cursor: &impl Cursor) -> bool {
         let is_acked = |(start, words): &&(Position, [u64; WORDS])| {
             let acked = |index: i64| cursor.acked_word(Position::new(start.ledger.0, start.entry.0 + 64 * index));
@@ -50,7 +54,7 @@ pub(crate) fn has_bit(word: u64, position: Position) -> bool {
     word >> position.entry.0.rem_euclid(64) & 1 == 1
 }
 
-/// Where its chunk begins, and its word in there.
+/// Returns the start of the position's chunk and the index of its word in that chunk.
 fn split(position: Position) -> (Position, usize) {
     let offset = position.entry.0.rem_euclid(CHUNK);
     (Position::new(position.ledger.0, position.entry.0 - offset), offset as usize / 64)

@@ -1,4 +1,4 @@
-//! The bytes of buckets.
+//! Tests of the bucket encoding.
 
 #[path = "../fuzz/fuzz_targets/read_everything.rs"]
 mod read_everything;
@@ -8,7 +8,7 @@ use delayed_delivery::format::{FormatError, Summary, read_names, read_segment, w
 use managed_ledger::Position;
 use proptest::prelude::*;
 
-/// Version 1. They are never written anew.
+/// Golden bytes of format version 1. Never regenerate them.
 const GOLDEN: [&[u8]; 3] = [
     b"HDs\x01\xe8\x07\x07\x05\0\0\0\x01\x01\x09\xac\x02\xde\xad\xbe\xef",
     b"HDs\x01\xd0\x0f\x07\x04\0\0\0\0",

@@ -1,6 +1,7 @@
-//! Seeded histories of one subscription. Jobs end in any order or fail, ledgers are damaged, the cursor goes back; and after every step
-//! a copy of what is durable is taken over as after a crash. Always: everything comes, nothing early, and no ledger is left behind.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Seeded histories of one subscription. Jobs finish in any order or fail, ledgers are corrupted, and the cursor moves
+//! backwards. After every step, a new owner takes over a copy of the durable state, as after a crash. Invariants: every
+//! entry is delivered, none early, and no ledger leaks.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ fn index_of(position: Position) -> usize {
     position.ledger.0 as usize * LEDGER_ENTRIES + (position.entry.0 as usize).min(LEDGER_ENTRIES)
 }
 
-/// What survives a crash.
+/// The state that survives a crash.
 #[derive(Clone, Default)]
 struct Durable {
     /// When each entry is due.
@@ -53,7 +54,7 @@ struct Owner {
     jobs: Vec<Job>,
     answers: Vec<Done>,
     read: usize,
-    /// Sent and not acknowledged.
+    /// The entries sent and not acknowledged.
     held: BTreeSet<usize>,
     sent: Vec<usize>,
     fetched: usize,
@@ -102,7 +103,7 @@ impl Owner {
         }
     }
 
-    /// `fault`: it fails, and the number says how much of it has taken effect.
+    /// Performs a job. With a `fault` the job fails, and the number decides how much of it has taken effect.
     fn perform(&mut self, job: Job, fault: Option<usize>) {
         let durable = &mut self.durable;
         let outcome = fault.map_or(Ok(()), |_| Err(Failure::Passing));
@@ -184,10 +185,11 @@ impl Owner {
             _ => {}
         }
         self.jobs.extend(self.index.jobs(BUCKET_ENTRIES));
-        assert!(self.durable.ledgers.keys().all(|ledger| self.durable.named.contains(ledger)), "a ledger has no name");
+        assert!(self.durable.ledgers.keys().all(|ledger| self.durable.named.contains(ledger)), "a ledger is not listed in the cursor");
     }
 
-    /// Without faults, until nothing has happened for longer than any pause. Then all that is due has come.
+    /// Runs without faults until nothing has happened for longer than any retry pause, and checks that every due entry
+    /// was delivered.
     fn settle(&mut self) {
         let mut quiet = 0;
         while quiet < 7 {
@@ -250,7 +252,7 @@ fn the_next_owner_fetches_nothing_that_waits_and_hands_it_out_in_the_order_of_ti
     assert_eq!((next.fetched, next.index.waiting(0), next.index.ledgers().len()), (0, 800, 40));
     let later = next.durable.log.iter().filter(|at_ms| **at_ms > 50).count();
     assert!((later - 40..=later).contains(&next.index.waiting(50)), "each bucket may be off by a segment");
-    assert_eq!(next.index.waiting(100), 0, "what is overdue is a backlog");
+    assert_eq!(next.index.waiting(100), 0, "overdue entries count as backlog");
     next.finish();
     assert!(next.sent.len() == 800 && next.sent.is_sorted_by_key(|entry| (next.durable.log[*entry], *entry)));
 }

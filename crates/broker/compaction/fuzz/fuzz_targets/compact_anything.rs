@@ -1,11 +1,12 @@
-//! Compacts entries that nobody has checked. Used by the fuzzer and by `tests/hostile.rs`.
+//! Compacts arbitrary, unvalidated entries. Used by the fuzzer and by `tests/hostile.rs`.
 
 use bytes::{Buf as _, Bytes};
 
 use compaction::{FirstPass, Next, Rules, entry};
 use pulsar_proto::MessageId;
 
-/// The input is read as an entry of a compacted ledger, and as entries of a topic: a byte of length, then so many bytes.
+/// Interprets the input both as one entry of a compacted ledger and as topic entries, each prefixed with a one-byte
+/// length.
 pub(crate) fn compact_anything(input: &[u8]) {
     let input = Bytes::copy_from_slice(input);
     if let Ok((at, block)) = entry::decode(input.clone()) {

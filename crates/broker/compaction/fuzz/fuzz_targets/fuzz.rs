@@ -1,4 +1,4 @@
-//! `cargo +nightly fuzz run fuzz` in `crates/broker/compaction`: nothing panics, whatever the bytes.
+//! Fuzz target: no input may cause a panic. Run `cargo +nightly fuzz run fuzz` in `crates/broker/compaction`.
 #![no_main]
 
 mod compact_anything;

@@ -1,4 +1,4 @@
-//! Entries as clients write them, and what clients make of them.
+//! Test helpers that build entries as clients write them and decode them as clients read them.
 #![allow(dead_code, clippy::unwrap_used, reason = "every test binary uses its own part")]
 
 use std::collections::{BTreeMap, HashMap};
@@ -13,7 +13,7 @@ use pulsar_proto::{MessageId, PayloadBlock};
 
 pub(crate) const RULES: Rules = Rules { retain_keyless: false, keys_per_pass: 1000, max_batch_bytes: 1 << 20 };
 
-/// A key and its value; an empty value removes the key.
+/// A key and its value. An empty value is a tombstone.
 pub(crate) type Message = (Option<String>, String);
 
 pub(crate) type Entry = (MessageId, Bytes);
@@ -54,7 +54,7 @@ pub(crate) fn batch(messages: &[Message], codec: CompressionType, metadata: Mess
     block(metadata, codec, &payload)
 }
 
-/// A batch that only its readers can open. It is not really encrypted, only as long as if it were.
+/// Builds a batch marked as encrypted. The payload is not really encrypted; it only has the length it would have.
 pub(crate) fn sealed(messages: &[Message]) -> Bytes {
     let encryption_keys = vec![EncryptionKeys { key: "k".to_owned(), ..EncryptionKeys::default() }];
     let partition_key = messages[0].0.clone();
@@ -72,7 +72,7 @@ pub(crate) fn chunk(key: &str, uuid: &str, id: i32, count: i32, part: &str) -> B
     block(metadata, CompressionType::None, part.as_bytes())
 }
 
-/// The messages of an entry, without those that are compacted out, and with their index.
+/// The messages of an entry with their batch indexes, except those that are compacted out.
 pub(crate) fn messages(block: &Bytes) -> Vec<(usize, Message)> {
     let block = PayloadBlock::parse(block.clone()).unwrap();
     block.verify().unwrap();
@@ -125,7 +125,7 @@ pub(crate) fn view<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> BTreeMap
     view
 }
 
-/// Both passes over `entries`; what stays is read back from the format of the compacted ledger.
+/// Runs both passes over `entries`, and decodes the result from the compacted ledger format.
 pub(crate) fn compact(rules: Rules, entries: &[Entry]) -> Result<(Vec<Entry>, Summary), CompactionError> {
     let mut first = FirstPass::new(rules);
     let mut second = loop {

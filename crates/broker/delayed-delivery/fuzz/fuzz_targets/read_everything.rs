@@ -1,4 +1,4 @@
-//! All readers of this crate, given any bytes; `tests/format.rs` does the same with random ones.
+//! Runs all decoders of this crate on arbitrary bytes. Used by the fuzzer and by `tests/format.rs`.
 
 use delayed_delivery::format::{MAX_ENTRIES, Summary, read_names, read_segment};
 

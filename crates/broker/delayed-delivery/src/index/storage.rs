@@ -1,7 +1,8 @@
-//! How buckets get into ledgers and out of them.
+//! Writes buckets to ledgers, loads them and deletes them.
 //!
-//! In order: an id is drawn, the cursor names it durably, the ledger is written; later it is deleted, and then no longer named. So no
-//! ledger is left behind, whenever this ends. Whether one is whole it tells itself.
+//! The order is: allocate a ledger id, record it durably in the cursor, write the ledger; later delete the ledger, and
+//! then remove its id from the cursor. A crash at any point therefore leaks no ledger. A ledger's own contents show
+//! whether it is complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,38 +14,40 @@ use crate::bucket::{Bucket, Home};
 use crate::format::{self, MAX_ENTRIES, Summary};
 use crate::{Cursor, Delay};
 
-/// Their names have to fit into the cursor's node.
+/// Maximum number of buckets. Their ledger ids must fit in the cursor's metadata node.
 const MAX_BUCKETS: usize = 4096;
 
-/// Of a bucket. One is in memory while the bucket is due.
+/// The number of segments per bucket. One segment is in memory while the bucket is due.
 const SEGMENTS: usize = 100;
 
-/// Under way at a time.
+/// Maximum number of concurrent reads.
 const MAX_READS: usize = 16;
 
-/// So often a read fails before the log is read instead; once a tick, so a bookie may restart meanwhile.
+/// How often a read may fail before the index is rebuilt from the log. There is one attempt per tick, which gives a
+/// bookie time to restart.
 const READ_ATTEMPTS: u32 = 60;
 
-/// So long the reader waits for buckets to be opened, all together; what is not open by then is found in the log.
+/// How many ticks the reader waits in total for buckets to be opened. The entries of buckets that are not open by then
+/// are found in the log.
 const OPENING_TICKS: u32 = 60;
 
-/// Ticks before a write or a deletion is tried again.
+/// The number of ticks before a failed write or deletion is retried.
 const PAUSE_TICKS: u32 = 5;
 
-/// What the index wants done. Each but `Unname` is answered by one [`Done`].
+/// I/O that the index requests. Each job except `UnregisterLedgers` is answered by one [`JobResult`].
 #[derive(Clone, Debug)]
 pub enum Job {
     DrawId,
-    /// Makes [`Index::ledgers`] durable with the cursor.
+    /// Stores [`Index::ledgers`] durably in the cursor, after a ledger was added.
     Name,
-    /// The same, when they have become fewer.
+    /// Stores [`Index::ledgers`] in the cursor, after ledgers were removed.
     Unname,
-    /// Creates, writes and closes it.
+    /// Creates, writes and closes a bucket's ledger.
     Write {
         ledger: LedgerId,
         entries: Vec<Bytes>,
     },
-    /// Reads its last entry.
+    /// Reads a ledger's last entry, which is the bucket's summary.
     Open(LedgerId),
     Load {
         ledger: LedgerId,
@@ -53,6 +56,7 @@ pub enum Job {
     Delete(LedgerId),
 }
 
+/// The result of a [`Job`].
 #[derive(Debug)]
 pub enum Done {
     IdDrawn(Result<LedgerId, Failure>),
@@ -63,30 +67,32 @@ pub enum Done {
     Deleted { ledger: LedgerId, result: Result<(), Failure> },
 }
 
-/// A job that failed may have taken effect.
+/// Why a job failed. A failed job may still have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
+    /// A retry may succeed.
     Passing,
-    /// Damaged, missing, or not understood.
+    /// The ledger is corrupt, missing, or in an unknown format.
     Lasting,
 }
 
 #[derive(Default)]
 pub(super) struct Storage {
-    /// All that may exist.
+    /// All ledgers of the index that may exist.
     named: BTreeSet<LedgerId>,
-    /// The cursor names more than those.
+    /// The cursor still lists ledgers that are no longer in `registered`.
     has_stale_names: bool,
     unopened: BTreeSet<LedgerId>,
     opening_ticks: u32,
     stored: BTreeMap<LedgerId, Number>,
-    /// To be deleted.
+    /// The ledgers to delete.
     obsolete: Vec<LedgerId>,
     deleting: usize,
-    /// The bucket on its way into a ledger, which may have been removed meanwhile.
+    /// The bucket being written to a ledger. It may have been removed from the index meanwhile.
     storing: Option<(Number, Step)>,
     reading: BTreeSet<LedgerId>,
-    /// How often the last read of a ledger has failed, and which are not tried before the next tick.
+    /// The number of consecutive failed reads of each ledger. Those in `backing_off` are not retried before the next
+    /// tick.
     failed_reads: BTreeMap<LedgerId, u32>,
     resting: BTreeSet<LedgerId>,
     pause_ticks: u32,
@@ -103,27 +109,30 @@ enum Step {
 }
 
 impl Index {
-    /// What the cursor has to name whenever its properties are written.
+    /// The ledgers that the cursor must list whenever its properties are written.
     pub fn ledgers(&self) -> &BTreeSet<LedgerId> {
         &self.storage.named
     }
 
+    /// Whether the summaries of stored buckets are still being read.
     pub fn is_opening(&self) -> bool {
         !self.storage.unopened.is_empty()
     }
 
-    /// A ledger is being written or deleted: it could be left behind if the cursor went now, or to another broker.
+    /// Whether a ledger is being written or deleted. It could leak if the cursor were deleted or moved to another
+    /// broker now.
     pub fn is_changing_ledgers(&self) -> bool {
         self.storage.deleting > 0 || matches!(self.storage.storing, Some((_, Step::Writing(_))))
     }
 
-    /// It is as good as a new one.
+    /// Whether the index is equivalent to a new, empty one.
     pub fn is_unused(&self) -> bool {
         let Storage { named, has_stale_names, storing, .. } = &self.storage;
         self.is_empty() && named.is_empty() && !has_stale_names && storing.is_none()
     }
 
-    /// What can be begun now; to be called after every change. `bucket_entries`: with so many the open bucket is sealed.
+    /// Returns the jobs that can start now; call this after every change. The open bucket is sealed when it has
+    /// `bucket_entries` delays.
     pub fn jobs(&mut self, bucket_entries: usize) -> Vec<Job> {
         let mut jobs = Vec::new();
         self.store(bucket_entries, &mut jobs);
@@ -185,7 +194,7 @@ impl Index {
         let delays: Vec<Delay> = open.by_ref().take(MAX_ENTRIES).collect();
         self.open.extend(open);
         let entries = format::write(&delays, delays.len().div_ceil(SEGMENTS).max(2));
-        let summary = Summary::read(&entries[entries.len() - 1]).expect("it has just been written");
+        let summary = Summary::read(&entries[entries.len() - 1]).expect("the summary has just been encoded");
         let bucket = Bucket::new(summary, Home::Memory(entries));
         self.last_number += 1;
         self.heads.extend(bucket.head().map(|head| (head, self.last_number)));
@@ -193,7 +202,8 @@ impl Index {
         self.storage.storing = Some((self.last_number, Step::Sealed));
     }
 
-    /// Takes the answer to a job. False: entries are lost to the index, which is [discarded](Self::discard).
+    /// Applies the result of a job. Returns false if the index has lost entries and has been
+    /// [discarded](Self::discard).
     #[must_use]
     pub fn done(&mut self, done: Done, cursor: &impl Cursor) -> bool {
         let storage = &mut self.storage;
@@ -220,7 +230,7 @@ impl Index {
                 }
                 storage.pause_ticks = PAUSE_TICKS;
             }
-            // Nobody has asked.
+            // No such job is in flight.
             (Done::IdDrawn(_) | Done::Named(_) | Done::Written(_), _) => {}
             (Done::Opened { ledger, result }, _) => self.opened(ledger, result),
             (Done::Loaded { ledger, segment, result }, _) => return self.loaded(ledger, segment, result, cursor),
@@ -244,7 +254,7 @@ impl Index {
             return;
         }
         storage.unopened.remove(&ledger);
-        // The reader has not begun, and will find its entries.
+        // The reader has not started yet and will find the bucket's entries in the log.
         let Ok(summary) = result else { return storage.let_go(ledger) };
         self.last_number += 1;
         storage.stored.insert(ledger, self.last_number);
@@ -260,7 +270,7 @@ impl Index {
         cursor: &impl Cursor,
     ) -> bool {
         self.storage.reading.remove(&ledger);
-        // It may have been removed or rewound since.
+        // The bucket may have been removed or rewound since.
         let Some(&number) = self.storage.stored.get(&ledger) else { return true };
         let bucket = &self.buckets[&number];
         if bucket.lacks() != Some(segment) || self.storage.tries_again(ledger, &result) {
@@ -288,7 +298,7 @@ impl Storage {
 
     pub(super) fn discard(&mut self) {
         self.give_up_opening();
-        // The cursor may be about to go.
+        // Do not delay the deletions, because the cursor may be about to be deleted.
         self.pause_ticks = 0;
     }
 

@@ -1,3 +1,5 @@
+//! Scripted tests of the subscription state machine, and the fixture that the submodules share.
+
 mod by_key;
 mod crowds;
 mod takeover;
@@ -12,32 +14,43 @@ use crate::consuming::{HashRange, KeySharedMode};
 use crate::outbound::{OutboundBudget, Outbox, Outgoing};
 
 thread_local! {
-    /// How often a consumer was asked whether it can take something.
+    /// How often a consumer was checked for whether it can take a message.
     pub(super) static LOOKS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Plays a subscription of entries that hold one message each.
+/// Runs a script against a subscription whose entries hold one message each.
 ///
-/// `+1`: consumer 1 joins (`+1p2` with priority 2); `-1`: it leaves; `f1*3`: it allows three messages; `e`: the next entry
-/// is there (`ek`: with the key `k`; `cx1/3`: chunk 1 of 3 of message x); `a1:4`: it acknowledges entry 4; `r1`: it wants everything again, `r1:4` entry 4; `d`: dispatch until nobody
-/// can take more; `w`: the next read is asked for and has to wait until the next `d`; `t5`: it is now 5 ms.
-/// Seen: `1=4` entry 4 went to consumer 1, `1=4+2` for the third time; `1!` it was told that it is active, `1?` that it is not.
+/// | Input | Meaning |
+/// |---|---|
+/// | `+1`, `+1p2` | consumer 1 joins, with priority 0 or 2 |
+/// | `-1` | consumer 1 leaves |
+/// | `f1*3` | consumer 1 sends three permits |
+/// | `e`, `ek` | an entry is published, without a key or with key `k` |
+/// | `cx1/3` | chunk 1 of 3 of message x is published |
+/// | `a1:4` | consumer 1 acknowledges entry 4 |
+/// | `r1`, `r1:4` | consumer 1 requests redelivery of everything, or of entry 4 |
+/// | `d` | dispatch until no consumer can take more |
+/// | `w` | the next read starts and completes at the next `d` |
+/// | `t5` | the time becomes 5 ms |
+///
+/// In the output, `1=4` means that entry 4 went to consumer 1, and `1=4+2` that it did so with redelivery count 2. `1!`
+/// means that consumer 1 was told it is active, and `1?` that it is inactive.
 struct Play {
     subscription: Subscription,
     out: Outboxes,
     outboxes: Vec<Arc<Outbox>>,
-    /// Their keys' hashes.
+    /// The key hash of each entry.
     entries: Vec<u32>,
     chunks: BTreeMap<i64, Chunk>,
     sub_type: SubscriptionType,
     keys: KeySharedPolicy,
-    /// The read that waits, and what it will bring.
+    /// The read in flight, and the entries it will return.
     waiting: Option<(Wish, std::ops::Range<i64>)>,
     acked: Vec<i64>,
     now_ms: u64,
 }
 
-/// Chooses "b" of "a" and "b" (see the table in `failover.rs`), and "b" of "a", "b", "c".
+/// For this topic, Failover chooses "b" among "a" and "b", and among "a", "b" and "c" (see the table in `failover.rs`).
 const TOPIC: &str = "persistent://public/default/t";
 
 fn limits() -> DispatchLimits {
@@ -143,18 +156,18 @@ impl Play {
         }
     }
 
-    /// What a read brings; `None`: there is nothing more.
+    /// The entries that a read returns; `None` at the end of the log.
     fn read(&self, wish: Wish) -> Option<std::ops::Range<i64>> {
         let end = self.entries.len() as i64;
         let mut first = wish.from.entry.0.max(0);
-        // The managed ledger begins at what is not acknowledged.
+        // The managed ledger starts at the first unacknowledged entry.
         while wish.kind == ReadKind::Next && self.acked.contains(&first) {
             first += 1;
         }
         (first < end).then_some(first..end.min(first + wish.entries as i64))
     }
 
-    /// False: somebody has to make room first.
+    /// Delivers entries. Returns false if no consumer could take one.
     fn deliver(&mut self, kind: ReadKind, entries: std::ops::Range<i64>) -> bool {
         self.subscription.begin_batch();
         for entry in entries {
@@ -192,7 +205,7 @@ impl Play {
         }
     }
 
-    /// What each outbox got since the last time.
+    /// Takes what each outbox has received since the last call.
     fn taken(&mut self) -> Vec<(u64, Outgoing)> {
         self.out.flush();
         let mut taken = Vec::new();
@@ -255,7 +268,7 @@ fn nothing_is_sent_without_permits() {
 
 #[test]
 fn consumers_take_turns() {
-    // One by one.
+    // Entries published one by one alternate between the consumers.
     shared("+1 +2 f1*9 f2*9 e d e d e d e d", "1=1 1=3 2=0 2=2");
     // Two at a time when there is a backlog, and the one with permits gets the rest.
     shared("+1 +2 f1*9 f2*3 e e e e e e d", "1=2 1=3 1=5 2=0 2=1 2=4");
@@ -265,13 +278,13 @@ fn consumers_take_turns() {
 #[test]
 fn a_chunked_message_goes_to_one_consumer() {
     shared("+1 +2 f1*9 f2*9 cx0/3 d cy0/3 d cx1/3 d cy1/3 d cx2/3 d cy2/3 d", "1=1 1=3 1=5 2=0 2=2 2=4");
-    // After that the next one of that name begins anew.
+    // After the last chunk, another message with the same uuid starts afresh.
     shared("+1 +2 f1*9 f2*9 cx0/2 d cx1/2 d e d cx0/2 d cx1/2 d", "1=3 1=4 2=0 2=1 2=2");
-    // It waits for the consumer that has the beginning, unless that goes.
+    // Later chunks wait for the consumer that has the first one, unless it leaves.
     shared("+1 +2 f1*9 f2*1 cx0/2 d cx1/2 d", "2=0");
     shared("+1 +2 f1*9 f2*1 cx0/2 d cx1/2 d f2*1 d", "2=0 2=1");
     shared("+1 +2 f1*9 f2*1 cx0/2 d cx1/2 d -2 d", "1=0 1=1 2=0");
-    // The beginning was acknowledged before: the client knows what to do with the rest.
+    // The first chunk was acknowledged earlier; the client handles the remaining ones.
     shared("+1 f1*9 cx1/3 cx2/3 d", "1=0 1=1");
 }
 
@@ -293,9 +306,9 @@ fn what_is_asked_for_again_comes_first_and_is_counted() {
 #[test]
 fn who_leaves_leaves_its_messages_to_the_others() {
     shared("+1 +2 f1*9 f2*2 e e e d -2 d", "1=2 1=0 1=1 2=0 2=1");
-    // Nobody asked for it, so it does not count; what was asked for before does.
+    // Leaving does not increment the redelivery count, but an earlier redelivery request does.
     shared("+1 +2 f2*1 e d r2 f2*1 d -2 f1*9 d", "1=0+1 2=0 2=0+1");
-    // The last one: whoever comes begins anew.
+    // After the last consumer leaves, the next one starts at the first unacknowledged entry.
     shared("+1 f1*9 e e d -1 +2 f2*9 d", "1=0 1=1 2=0 2=1");
     exclusive("+1 f1*9 e e d a1:0 -1 +2 f2*9 d", "1=0 1=1 2=1");
 }
@@ -307,7 +320,7 @@ fn too_much_unacknowledged_blocks_until_half_of_it_is() {
     check("+1 f1*99 e e e e e e d", "1=0 1=1 1=2 1=3");
     check("+1 f1*99 e e e e e e d a1:0 d", "1=0 1=1 1=2 1=3");
     check("+1 f1*99 e e e e e e d a1:0 a1:1 d", "1=0 1=1 1=2 1=3 1=4 1=5");
-    // Asking again for everything makes room, too.
+    // Requesting redelivery of everything also unblocks the consumer.
     check("+1 f1*5 e e e e e e d r1 d", "1=0 1=1 1=2 1=3 1=0+1");
     let few = DispatchLimits { unacked_per_subscription: 4, ..limits() };
     let check = |input, expected| check_with(SubscriptionType::Shared, few, input, expected);
@@ -329,7 +342,7 @@ fn a_second_type_or_a_second_exclusive_consumer_is_refused() {
         let mut play = Play::new(present, limits());
         play.word("+1");
         assert_eq!(play.subscription.check_join(new, &play.keys).unwrap_err().kind, kind, "{present:?} {new:?}");
-        // Nobody there: any type.
+        // Without consumers, any type may join.
         play.word("-1");
         play.subscription.check_join(new, &play.keys).unwrap();
     }
@@ -338,10 +351,10 @@ fn a_second_type_or_a_second_exclusive_consumer_is_refused() {
 #[test]
 fn one_consumer_of_a_failover_subscription_is_active_and_the_next_begins_where_it_was() {
     failover("+1 f1*9 e e d", "1! 1=0 1=1");
-    // The second one takes over as the topic's name wants it, and back.
+    // The second consumer takes over because of the topic name's hash, and the first returns when it leaves.
     failover("+1 f1*9 e e d a1:0 +2 f2*9 e d", "1! 1=0 1=1 1? 2! 2=1 2=2");
     failover("+1 +2 f1*9 f2*9 e e d a2:0 -2 d", "1! 1? 1! 1=1 2! 2=0 2=1");
-    // Who is not chosen only learns that.
+    // A consumer that is not chosen is only told that it is inactive.
     failover("+2 f2*9 e d +1 f1*9 e d", "1? 2! 2=0 2=1");
     // Priority comes first.
     failover("+2p1 +1 f1*9 f2*9 e d -1 d", "1! 1=0 2! 2? 2! 2=0");
@@ -354,10 +367,10 @@ fn a_new_active_consumer_waits_for_the_acknowledgements_of_the_last() {
     check("+1 f1*9 e d t999 d", "");
     check("+1 f1*9 e d t1000 d", "1! 1=0");
     check("+1 f1*9 e e t1000 d +2 f2*9 e d t1500 a1:0 a1:1 d t2000 d", "1! 1=0 1=1 1? 2! 2=2");
-    // A change during the wait does not prolong it, and only its result is told.
+    // A change during the wait does not prolong it, and only the final result is announced.
     check("+2 t1000 e f2*9 d +1 f1*9 -2 t1999 d t2000 d", "1? 1! 1=0 2! 2=0");
     check("+1 t1000 +2 t1500 -2 f1*9 e t1999 d t2000 d", "1! 1! 1=0");
-    // Nor does it get what was being read for the last.
+    // The new consumer does not get the result of a read started for the previous one.
     check("+2 t1000 +1 f1*9 f2*9 e d e w -2 d t2000 d", "1? 1! 1=0 1=1 2! 2=0");
 }
 

@@ -1,4 +1,4 @@
-//! Key_shared: the order of keys, whatever happens.
+//! Tests that Key_Shared subscriptions preserve the order of each key under any sequence of events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Ranges are halved: alone a consumer has all keys; of two, the second one has `k` and `l` and the first one `m` and `n`;
-/// a third one takes `k`.
+/// Runs a script with auto-split ranges. A single consumer has all keys. With two, the second has `k` and `l`, and the
+/// first `m` and `n`. A third takes `k`.
 fn check(input: &str, expected: &str) {
     check_with(SubscriptionType::KeyShared, limits(), input, expected);
 }
@@ -30,7 +30,7 @@ fn who_cannot_take_its_messages_does_not_hold_up_the_others() {
     check("+1 +2 f1*9 ek em ek en d", "1=1 1=3");
     check("+1 +2 f1*9 ek em ek en d f2*9 ek d", "1=1 1=3 2=0 2=2 2=4");
     check("+1 +2 f1*9 f2*1 ek em ek el d f2*1 d f2*1 d", "1=1 2=0 2=2 2=3");
-    // Nobody can take anything: nothing is passed over.
+    // If no consumer has permits, nothing is set aside.
     check("+1 +2 ek em d f1*1 d f2*9 d f1*1 em d", "1=1 1=2 2=0");
 }
 
@@ -56,7 +56,7 @@ fn keys_that_nobody_declares_wait_and_hold_up_nobody() {
     };
     sticky("+1 f1*9 el el em el ek d el ek d", "1=4 1=6");
     sticky("+1 f1*9 el el em ek d +2 f2*9 el d -2 ek d", "1=3 1=5 2=0 2=1 2=4");
-    // Others still do.
+    // Declared keys still count against the look-ahead limit.
     sticky("+1 +2 f2*9 em ek ek el d", "");
 }
 
@@ -64,14 +64,14 @@ fn keys_that_nobody_declares_wait_and_hold_up_nobody() {
 fn a_key_that_moves_waits_for_what_was_sent_before() {
     check("+1 f1*9 ek em d +2 f2*9 ek em d", "1=0 1=1 1=3");
     check("+1 f1*9 ek em d +2 f2*9 ek em d a1:0 d", "1=0 1=1 1=3 2=2");
-    // Every one of them.
+    // All earlier messages of the key must be acknowledged.
     check("+1 f1*9 ek ek d +2 f2*9 ek d a1:0 d", "1=0 1=1");
     check("+1 f1*9 ek ek d +2 f2*9 ek d a1:0 a1:1 d", "1=0 1=1 2=2");
-    // Another key of the same consumer does not.
+    // Another key of the same consumer does not wait.
     check("+1 f1*9 ek d +2 f2*9 ek el d", "1=0 2=2");
-    // The consumer that had it has it again.
+    // The key returns to its previous consumer.
     check("+1 f1*9 ek d +2 f2*9 ek d -2 d", "1=0 1=1");
-    // It is given back instead of acknowledged.
+    // The earlier messages are redelivered instead of acknowledged.
     check("+1 f1*9 ek ek d +2 f2*9 ek d r1 d", "1=0 1=1 2=0+1 2=1+1 2=2");
     check("+1 f1*9 ek ek d +2 f2*9 ek d r1:0 d a1:1 d", "1=0 1=1 2=0+1 2=2");
     check("+1 f1*9 ek em d +2 f2*9 ek em d -1 d", "1=0 1=1 1=3 2=0 2=1 2=2 2=3");
@@ -84,7 +84,7 @@ fn what_is_sent_again_comes_before_what_follows_it() {
     check("+1 +2 f1*9 f2*1 em ek d r2:0 ek d f2*9 d", "1=0 2=1 2=2");
     check("+1 +2 f1*9 f2*2 ek ek d r2:1 r2:0 ek d f2*9 d", "2=0 2=1 2=0+1 2=1+1 2=2");
     check("+1 f1*9 ek ek d a1:0 r1 -1 +2 f2*9 d", "1=0 1=1 2=1");
-    // It is asked for while what follows is being read, and while another replay is.
+    // Redelivery is requested during a read of later entries, and during another replay read.
     check("+1 f1*9 ek d ek w r1:0 d", "1=0 1=0+1 1=1");
     check("+1 f1*9 ek ek d r1:1 w r1:0 d", "1=0 1=1 1=0+1 1=1+1");
 }
@@ -165,12 +165,12 @@ fn what_drains_is_shown() {
     assert_eq!((shares.draining(1).len(), shares.drained(1)), (0, 1));
 }
 
-/// What the consumers see, and what must be true of it.
+/// A model of what the consumers receive, with the invariants it must satisfy.
 struct Model {
     play: Play,
     in_order: bool,
     present: BTreeSet<u64>,
-    /// Entry to the consumer that has it and has not acknowledged it.
+    /// Maps each unacknowledged entry to the consumer that holds it.
     held: BTreeMap<i64, u64>,
 }
 
@@ -180,7 +180,7 @@ enum Step {
     Leave(u64),
     Flow(u64, u32),
     Entries(Vec<u8>),
-    /// The n-th of those held.
+    /// Acknowledges the nth held entry.
     Ack(usize),
     AckAll(u64),
     Again(usize),
@@ -265,13 +265,14 @@ impl Model {
         self.held.iter().filter(|(_, holder)| **holder == consumer).map(|(entry, _)| *entry).collect()
     }
 
-    /// Each message goes to one consumer, and no message of a key before an earlier one, unless the same consumer has that.
+    /// Checks that each message goes to one consumer, and that no message precedes an earlier one of its key unless the
+    /// same consumer holds that one.
     fn dispatch(&mut self) {
         self.play.word("d");
         for (consumer, item) in self.play.taken() {
             let Outgoing::Message(message) = item else { panic!("{item:?} to a shared consumer") };
             let entry = message.position.entry.0;
-            assert!(self.present.contains(&consumer), "{entry} went to somebody who has left");
+            assert!(self.present.contains(&consumer), "{entry} went to a consumer that has left");
             assert!(!self.play.acked.contains(&entry), "{entry} came again although it was acknowledged");
             assert_eq!(self.held.insert(entry, consumer), None, "{entry} went to two consumers");
             if self.in_order {
@@ -292,7 +293,7 @@ impl Model {
         assert_eq!(self.play.subscription.unacked(), self.held.len() as u64);
     }
 
-    /// With consumers that do what they should, everything comes to its end.
+    /// Checks that well-behaved consumers eventually receive and acknowledge every entry.
     fn finish(mut self) {
         (1..4).for_each(|consumer| self.step(Step::Join(consumer)));
         for _ in 0..self.play.entries.len() * 2 + 10 {

@@ -1,4 +1,4 @@
-//! Many consumers on one subscription. Cost is counted, not timed.
+//! Tests with many consumers on one subscription. Cost is measured by counting checks, not by time.
 
 use super::*;
 
@@ -11,7 +11,8 @@ fn crowd(sub_type: SubscriptionType) -> Play {
     play
 }
 
-/// Looks at consumers for each of so many entries, which come one by one and have many keys.
+/// Publishes `entries` entries with different keys one by one, and returns the average number of consumer checks per
+/// entry.
 fn looks_for_each(play: &mut Play, entries: u32) -> usize {
     LOOKS.set(0);
     for entry in 0..entries {

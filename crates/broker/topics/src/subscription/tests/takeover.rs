@@ -1,4 +1,5 @@
-//! Failover: one consumer at a time, in order, nothing lost, whatever happens.
+//! Tests that a Failover subscription delivers to one consumer at a time, in order and without loss, under any sequence
+//! of events.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ enum Step {
     Leave(u64),
     Flow(u64, u32),
     Entry,
-    /// Everything the consumer has got; the ones behind may have to come again.
+    /// Acknowledges everything the consumer has received; later entries may have to be redelivered.
     AckAll(u64),
     Again(u64),
     Wait(u64),
@@ -37,9 +38,9 @@ fn step() -> impl Strategy<Value = Step> {
 struct Model {
     play: Play,
     present: BTreeSet<u64>,
-    /// What each has got and not acknowledged.
+    /// The unacknowledged entries of each consumer.
     held: [BTreeSet<i64>; 4],
-    /// The entry that the active consumer must get next is the first one from here on that is not acknowledged.
+    /// The active consumer must next receive the first unacknowledged entry at or after this one.
     next: i64,
 }
 
@@ -55,7 +56,7 @@ impl Model {
                 self.play.word(&format!("f{consumer}*{permits}"));
             }
             Step::Entry => self.play.word("e"),
-            // Who is active no more may still acknowledge what it has.
+            // A consumer that is no longer active may still acknowledge what it holds.
             Step::AckAll(consumer) => {
                 for entry in std::mem::take(&mut self.held[consumer as usize]) {
                     self.play.word(&format!("a{consumer}:{entry}"));
@@ -78,7 +79,7 @@ impl Model {
     fn look(&mut self) {
         for (consumer, item) in self.play.taken() {
             match item {
-                // Whoever is told so begins anew.
+                // A newly active consumer starts at the first unacknowledged entry.
                 Outgoing::ActiveConsumerChange { is_active, .. } => {
                     if is_active {
                         self.next = 0;
@@ -89,7 +90,7 @@ impl Model {
                     assert!(self.present.contains(&consumer) && self.play.subscription.is_in_charge(consumer));
                     assert!(!self.play.acked.contains(&entry), "{entry} came again although it was acknowledged");
                     let skipped = (self.next..entry).find(|entry| !self.play.acked.contains(entry));
-                    // Beginning anew is allowed only where `next` was set back.
+                    // Going back is allowed only where `next` was reset.
                     assert!(entry >= self.next && skipped.is_none(), "{entry} came, {} was due", self.next);
                     assert_eq!(message.redelivery_count, 0);
                     self.next = entry + 1;
@@ -108,7 +109,7 @@ impl Model {
             self.step(Step::Dispatch);
             (1..4).for_each(|consumer| self.step(Step::AckAll(consumer)));
             if let Some(active) = self.play.subscription.active_consumer().map(|consumer| consumer.key) {
-                // What others held and lost without acknowledging it.
+                // Redeliver the entries that other consumers received and never acknowledged.
                 self.step(Step::Again(active));
             }
         }

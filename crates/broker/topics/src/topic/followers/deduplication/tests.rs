@@ -1,4 +1,4 @@
-//! The decision about duplicates: a table of histories, and random ones with crashes against clients that send again.
+//! Tests of duplicate detection: a table of histories, and random histories with crashes and resending clients.
 
 use std::collections::VecDeque;
 
@@ -11,8 +11,9 @@ fn single(producer: &str, first: i64) -> Numbered<'_> {
     Numbered { producer, first, last: first, is_continued: false }
 }
 
-/// `a5`: producer a sends message 5; `a5-9`: a batch; `a5~`: a chunk of 5, with others behind it. `+`: what was taken first is
-/// stored; `!`: it fails. `r`: restart from a snapshot taken now. `new>9`: only what comes after 9 is new.
+/// Runs a history. `a5`: producer a sends message 5; `a5-9`: a batch; `a5~`: a chunk of 5 that is not the last. `+`:
+/// the oldest message in flight is stored; `!`: it fails. `r`: restart from a snapshot taken now. In `expected`,
+/// `new>9` means that only the messages after 9 are new.
 fn check(history: &str, expected: &str) {
     let mut sequences = Sequences::default();
     let (mut taken, mut tokens) = (VecDeque::new(), 0..);
@@ -54,9 +55,9 @@ fn what_is_stored_is_a_duplicate_and_what_is_on_its_way_is_undecided() {
     check("a0 a1 + + a0 a1 a2", "new new dup dup new");
     check("a0 a1 a0 a1 + a0 a1 + a1", "new new ? ? dup ? dup");
     check("a7 + b7 b3 + b3", "new new ? dup");
-    // Ids may leave others out, but not go back.
+    // Ids may have gaps, but may not decrease.
     check("a10 + a20 + a15 a21", "new new dup new");
-    // What failed is taken again.
+    // Failed messages are accepted again.
     check("a0 a1 a2 + ! ! a0 a1 a2", "new new new dup new new");
 }
 
@@ -127,7 +128,7 @@ fn unused_producers_are_forgotten_and_may_begin_anew() {
     assert!(sequences.forget_unused(120, 100, |name| name == "here"));
     assert!(!sequences.forget_unused(120, 100, |name| name == "here"));
     assert_eq!(["old", "here", "left", "new"].map(|name| sequences.last(name)), [-1, 9, 9, 9]);
-    // An older snapshot still knows it, but the log tells what came after.
+    // An older snapshot still has the producer, but later entries in the log override it.
     let mut restored = Sequences::restore([("old".to_owned(), 9)], 0);
     restored.replay(&single("old", 0), 0);
     assert_eq!(restored.last("old"), 0);
@@ -158,7 +159,7 @@ fn a_snapshot_fits_into_a_node_whatever_producers_are_called() {
         }
     }
     let bytes = |snapshot: &[(String, i64)]| snapshot.iter().map(|(name, _)| name.len()).sum::<usize>();
-    // What is in flight fills it, and is remembered all the same.
+    // Producers with messages in flight exceed the snapshot's size, and stay in memory anyway.
     assert!(bytes(&sequences.snapshot(10_000)) < 1 << 20);
     assert!((1000..2000).all(|token| sequences.last(&name(token)) == 1));
     assert!((1000..2000).all(|token| sequences.stored(token).is_some()));
@@ -186,12 +187,12 @@ impl Part {
     }
 }
 
-/// An official client: it sends what has no receipt again, in order, whenever it connects.
+/// A model of an official client: whenever it connects, it resends everything without a receipt, in order.
 #[derive(Default)]
 struct Sender {
     next_id: i64,
     unanswered: VecDeque<Part>,
-    /// Of those, how many went over the present connection.
+    /// How many of `unanswered` were sent over the current connection.
     sent: usize,
     connection: u32,
 }
@@ -199,7 +200,7 @@ struct Sender {
 #[derive(Default)]
 struct World {
     log: Vec<Part>,
-    /// Given to the log: token, sender's connection, message, and the first id that is written of it.
+    /// The writes in flight: token, sender's connection, entry, and the first sequence id that is written.
     in_flight: VecDeque<(u64, u32, Part, i64)>,
     last_token: u64,
     sequences: Sequences,
@@ -220,7 +221,8 @@ impl World {
         self.senders[client].connection += 1;
     }
 
-    /// What has no receipt goes into batches of another size: the program was started anew, and begins where it knows of receipts.
+    /// Restarts the client's program. It resumes after its last receipt and re-batches the remaining messages with
+    /// another batch size.
     fn restart(&mut self, client: usize, size: i64) {
         self.reconnect(client);
         let mut parts: VecDeque<Part> = VecDeque::new();
@@ -249,7 +251,7 @@ impl World {
             Verdict::NewBehind(stored) => {
                 self.in_flight.push_back((self.last_token, sender.connection, part, stored + 1));
             }
-            // Answers come in the order of the sends: all before it are answered when it is.
+            // Responses follow the order of the sends, so all earlier ones are answered first.
             Verdict::Duplicate => {
                 let connection = sender.connection;
                 while self.in_flight.iter().any(|(_, of, other, _)| *of == connection && other.client == client) {
@@ -276,7 +278,7 @@ impl World {
         }
     }
 
-    /// A write failed: nothing that was in flight is stored, and all producers are sent away.
+    /// Fails a write: nothing in flight is stored, and all producers are disconnected.
     fn fail(&mut self) {
         for (token, _, _, _) in std::mem::take(&mut self.in_flight) {
             self.sequences.failed(token);
@@ -284,7 +286,7 @@ impl World {
         (0..2).for_each(|client| self.reconnect(client));
     }
 
-    /// Of what was in flight, some reached the disk, without a receipt.
+    /// Crashes the broker. The first `written` entries in flight reach the disk without a receipt.
     fn crash(&mut self, written: usize) {
         let in_flight = std::mem::take(&mut self.in_flight);
         self.log.extend(in_flight.into_iter().take(written).map(|(_, _, part, first)| Part { first, ..part }));
@@ -303,10 +305,10 @@ impl World {
         }
     }
 
-    /// The ids of a client's messages, as a consumer puts them together.
+    /// The ids of a client's messages after a consumer has reassembled the chunks.
     fn consumed(&self, client: usize) -> Vec<i64> {
         let mut ids = Vec::new();
-        // The message that is being put together, and the chunk it waits for.
+        // The message being reassembled, and its next expected chunk.
         let (mut message, mut next_chunk) = (-1, 0);
         for part in self.log.iter().filter(|part| part.client == client) {
             if part.first != message {
