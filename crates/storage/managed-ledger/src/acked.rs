@@ -1,5 +1,5 @@
-//! Which entries are acknowledged, exactly, without a cap: one bit an entry where acknowledgements are scattered, and
-//! next to nothing where they are dense.
+//! An exact, uncapped set of acknowledged entries. It takes one bit per entry where acknowledgements are scattered, and
+//! almost no memory where they are contiguous.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,14 @@ pub(crate) struct EntrySet {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Chunk {
-    /// So many of them, from this one on. Never next to another of its kind.
+    /// A run of this many full chunks, starting at this chunk's number. Two such runs are never adjacent.
     Full(i64),
-    /// Never all ones.
+    /// A bitmap of one chunk that is not full. `ones` counts its set bits.
     Bits { words: Box<[u64; WORDS]>, ones: u32 },
 }
 
-/// The entries `64 * index` and following: `count` times these bits. More than once only if all are set.
+/// A run of `count` identical 64-bit bitmap words that starts at entry `64 * index`. `count` exceeds 1 only if all bits
+/// are set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Words {
     pub index: usize,
@@ -42,7 +43,7 @@ impl EntrySet {
         self.word(entry) >> (entry % 64) & 1 == 1
     }
 
-    /// The 64 entries among which this one is, from a multiple of 64 on, as bits.
+    /// Returns the bitmap of the aligned group of 64 entries that contains `entry`.
     pub(crate) fn word(&self, entry: i64) -> u64 {
         let (chunk, bit) = split(entry);
         match self.find(chunk) {
@@ -52,13 +53,13 @@ impl EntrySet {
         }
     }
 
-    /// What holds the chunk of this number, and the number with which that begins.
+    /// Returns the map element that covers chunk `number`, with the number of its first chunk.
     fn find(&self, number: i64) -> Option<(i64, &Chunk)> {
         let (&first, chunk) = self.chunks.range(..=number).next_back()?;
         (number < first + chunk.count()).then_some((first, chunk))
     }
 
-    /// A chunk has become full: it joins its neighbours that are.
+    /// Marks a chunk as full and merges it with adjacent full chunks.
     fn fill(&mut self, number: i64) {
         let (mut first, mut end) = (number, number + 1);
         self.chunks.remove(&number);
@@ -90,12 +91,13 @@ impl EntrySet {
         added
     }
 
-    /// Adds those of the entries `64 * index` and following whose bits are set; returns how many of them are new.
+    /// Adds entry `64 * index + n` for each set bit `n` of `bits`; returns how many of them are new.
     pub(crate) fn insert_word(&mut self, index: usize, bits: u64) -> u64 {
         if bits == 0 { 0 } else { self.set_bits((index / WORDS) as i64, [(index % WORDS, bits)]) }
     }
 
-    /// In one chunk, by the index of the word; one at least. Returns how many of them are new.
+    /// Sets bits in one chunk and returns how many are new. `masks` pairs word indexes with bits, and must set at least
+    /// one bit.
     fn set_bits(&mut self, chunk: i64, masks: impl IntoIterator<Item = (usize, u64)>) -> u64 {
         let chunk = self.find(chunk).map_or(chunk, |(first, _)| first);
         let slot = self.chunks.entry(chunk).or_insert_with(|| Chunk::Bits { words: Box::new([0; WORDS]), ones: 0 });
@@ -118,7 +120,7 @@ impl EntrySet {
         let (chunk, bit) = split(last);
         let mut removed = 0;
         if let Some((first, &Chunk::Full(count))) = self.find(chunk) {
-            // What lies before the chunk goes, what lies behind stays, and itself it becomes bits.
+            // Split the run: earlier chunks are removed, later ones stay, and this chunk becomes a bitmap.
             self.chunks.remove(&first);
             removed += ((chunk - first) * CHUNK) as u64;
             self.chunks.insert(chunk, Chunk::Bits { words: Box::new([u64::MAX; WORDS]), ones: CHUNK as u32 });
@@ -177,7 +179,7 @@ impl EntrySet {
         }
     }
 
-    /// The entries as bits, where there are any.
+    /// Returns the non-zero bitmap words in order.
     pub(crate) fn words(&self) -> impl Iterator<Item = Words> {
         let words = self.chunks.iter().flat_map(|(&number, chunk)| {
             let (words, count): (&[u64], usize) = match chunk {
@@ -189,7 +191,7 @@ impl EntrySet {
         words.filter(|words| words.bits != 0)
     }
 
-    /// How many [`Self::ranges`] there are, without going through them.
+    /// Returns the number of [`Self::ranges`] without enumerating them.
     pub(crate) fn range_count(&self) -> usize {
         let (mut count, mut goes_on_at) = (0, None);
         for Words { index, count: words, bits } in self.words() {
@@ -227,7 +229,7 @@ impl Chunk {
     }
 }
 
-/// Chunk number and bit in it. Entry ids are never negative.
+/// Splits an entry id into its chunk number and its bit in that chunk. Entry ids are never negative.
 fn split(entry: i64) -> (i64, usize) {
     assert!(entry >= 0, "entry {entry} cannot be acknowledged");
     (entry / CHUNK, (entry % CHUNK) as usize)

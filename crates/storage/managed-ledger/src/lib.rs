@@ -1,20 +1,40 @@
-//! An endless log over ledgers, and the cursors on it: what a topic and its subscriptions store.
+//! Managed ledgers: an unbounded log built from BookKeeper ledgers, and the cursors on it. This is what a topic and its
+//! subscriptions store.
 //!
-//! What lives here: [`ManagedLedger`], a plain state machine (adds, rollover, recovery, trimming, cursors), the entry
-//! cache, and the original's formats of it all ([`formats`]). Slow work is data, too: a [`Task`] that the shell runs with
-//! a [`Context`] and whose [`TaskResult`] it feeds back.
+//! This crate contains [`ManagedLedger`], a state machine without I/O (adds, rollover, recovery, trimming, cursors),
+//! the entry cache, and Pulsar's storage formats ([`formats`]). Slow work is returned as data too: the driver runs each
+//! [`Task`] with a [`Context`] and feeds its [`TaskResult`] back.
 //!
-//! What this room must never know: producers, consumers, commands, sockets, threads, clocks. It takes [`Now`] and gives
-//! [`Effect`]s; there is no tokio in here, so that a simulator can poll everything.
+//! The crate must not depend on producers, consumers, protocol commands, sockets, threads or clocks. It takes the time
+//! as [`Now`] and returns [`Effect`]s. It does not use tokio, so that a simulator can poll everything.
 //!
-//! Read first: [`ManagedLedger`], [`Effect`], [`Ack`].
+//! Read [`ManagedLedger`], [`Effect`] and [`Ack`] first.
 //!
-//! **Invariants.** Adds are confirmed in order, each durable, none after fencing. An acknowledgement whose
-//! [`Effect::AckDone`] said `Ok` is durable. A ledger is named in `ManagedLedgerInfo` before an add to it is confirmed,
-//! and no longer named there before it is deleted. The index never goes back.
+//! Unit tests are beside the code. `tests/model.rs` checks random histories with crashes against a simple model,
+//! `tests/scenarios.rs` tests individual scenarios, and `tests/fixture` has the bookie, metadata store and driver that
+//! they run with.
 //!
-//! Tests: beside the code; `tests/model.rs` plays random histories with crashes against a simple model, `tests/stories.rs`
-//! tells single ones; `tests/world` is the bookie, store and shell they run in.
+//! # Invariants
+//!
+//! - Adds are confirmed in order, each only when it is durable, and none after fencing.
+//! - An acknowledgement whose [`Effect::AckDone`] reported `Ok` is durable.
+//! - A ledger is listed in `ManagedLedgerInfo` before an add to it is confirmed, and is removed from there before it is
+//!   deleted.
+//! - The message index never decreases.
+//!
+//! # Where to start
+//!
+//! - To change rollover or trimming, start in `limits`.
+//! - To change what a cursor stores, start in `acks`, `cursor_ledger` and `ack_groups`.
+//! - To change the formats shared with Java brokers, start in [`formats`] and [`unknown`]; `tests/handover.rs` tests
+//!   them.
+//! - To change what a full disk does to a topic, start at `Writing::Refusing` in `managed_ledger` and `Next::InNode` in
+//!   `cursor`.
+//! - To change how lost entries are handled, start at `replay` in `managed_ledger::opening` for cursors, and at
+//!   [`ManagedLedger::skip_lost`] for readers.
+//! - To change the search by publish time, start in `find`.
+//! - To change what is cached with an entry, start in `cache`.
+//! - To change how many bookies new ledgers use, start at [`ManagedLedgerConfig::quorums`].
 
 pub mod formats;
 pub mod unknown;

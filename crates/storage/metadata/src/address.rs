@@ -1,60 +1,55 @@
-//! Where a cluster's metadata lives, as configuration files spell it: two grammars of the original.
-//!
-//! | written in | type | example |
-//! |---|---|---|
-//! | Pulsar's `metadataStoreUrl` | [`Address`] | `zk:a:2181,b:2181/chroot`, `etcd:http://a:2379`, `memory:local`, `a:2181` |
-//! | BookKeeper's `metadataServiceUri` | [`ServiceUri`] | `zk+hierarchical://a:2181;b:2181/ledgers`, `metadata-store:zk:a:2181` |
-//! | BookKeeper's older keys | [`ServiceUri::from_legacy`] | `zkServers`, `zkLedgersRootPath`, `ledgerManagerFactoryClass` |
+//! Parses metadata store addresses as Pulsar's and BookKeeper's configuration files write them.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::path;
 
-/// Root of BookKeeper's tree where no setting says otherwise.
+/// Root path of BookKeeper's nodes unless a setting overrides it.
 pub const DEFAULT_LEDGERS_ROOT: &str = "/ledgers";
 
 const ZOOKEEPER_PORT: u16 = 2181;
 const ETCD_PORT: u16 = 2379;
 
-/// A metadata store: what [`crate::connect`] takes. `Display` writes it so that it parses again.
+/// The address of a metadata store, as [`crate::connect`] takes it. The `Display` output parses back to the same
+/// address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
     ZooKeeper {
-        /// `host:port` each, at least one.
+        /// One or more servers, each as `host:port`.
         servers: Vec<String>,
-        /// Every path of the store lies below this one; none = the whole tree.
+        /// Prefix of every path of the store. `None` means the whole ZooKeeper tree.
         chroot: Option<String>,
     },
-    /// In the layout of Pulsar's metadata store, not that of BookKeeper's own etcd driver.
+    /// etcd with the key layout of Pulsar's metadata store, not that of BookKeeper's own etcd driver.
     Etcd {
-        /// `http://host:port` each, or `https://host:port`, at least one.
+        /// One or more endpoints, each as `http://host:port` or `https://host:port`.
         endpoints: Vec<String>,
     },
-    /// A tree in this process. `local` is a new one for each connection; every other name is shared.
+    /// An in-memory store in this process. The name `local` gives each connection a new tree; any other name is shared.
     Memory { name: String },
 }
 
-/// A metadata store with BookKeeper's tree in it.
+/// A parsed `metadataServiceUri`: a metadata store and the location of BookKeeper's nodes in it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ServiceUri {
     pub store: Address,
-    /// Path in the store, such as `/ledgers`.
+    /// Root path of BookKeeper's nodes in the store, such as `/ledgers`.
     pub ledgers_root: String,
     pub ledger_manager: LedgerManager,
 }
 
-/// How the paths of ledgers are made, as far as the address says.
+/// BookKeeper's scheme for mapping ledger ids to paths, as far as the address specifies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LedgerManager {
-    /// What the node LAYOUT below the ledgers' root says; hierarchical if there is none.
+    /// The scheme named by the `LAYOUT` node below the ledgers root, or hierarchical if that node is missing.
     AsLayoutSays,
     Flat,
     Hierarchical,
     LongHierarchical,
 }
 
-/// What is wrong with an address, and what would be right.
+/// An address that cannot be parsed. `reason` says what is wrong and what is expected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot use metadata address `{address}`: {reason}")]
 pub struct AddressError {
@@ -81,7 +76,7 @@ impl FromStr for ServiceUri {
 }
 
 impl ServiceUri {
-    /// What BookKeeper makes of `zkServers`, `zkLedgersRootPath` and `ledgerManagerFactoryClass`.
+    /// Builds the URI from `zkServers`, `zkLedgersRootPath` and `ledgerManagerFactoryClass`, as BookKeeper does.
     pub fn from_legacy(
         zk_servers: &str,
         ledgers_root: Option<&str>,
@@ -128,7 +123,7 @@ fn parse_service(text: &str) -> Result<ServiceUri, String> {
         "zk" => {
             let (servers, root) = rest.split_once('/').unwrap_or((rest, ""));
             let ledgers_root = match root.trim_end_matches('/') {
-                "" => return Err("it names no root for ledgers: end it with `/ledgers`".into()),
+                "" => return Err("the ledgers root path is missing: end the URI with `/ledgers`".into()),
                 root => format!("/{root}"),
             };
             path::check_writable(&ledgers_root).map_err(|error| error.to_string())?;
@@ -155,7 +150,7 @@ fn ledger_manager(name: Option<&str>) -> Result<LedgerManager, String> {
     }
 }
 
-/// As in the original, a path behind the servers of ZooKeeper is a chroot, and ledgers lie at `/ledgers` in it.
+/// As in Pulsar, a path after the ZooKeeper servers is a chroot, and the ledgers root is `/ledgers` inside it.
 fn parse_metadata_store(url: &str) -> Result<ServiceUri, String> {
     let store = parse_store(&url.replace(';', ","))?;
     Ok(ServiceUri { store, ledgers_root: DEFAULT_LEDGERS_ROOT.into(), ledger_manager: LedgerManager::AsLayoutSays })
@@ -167,7 +162,7 @@ fn parse_store(text: &str) -> Result<Address, String> {
         _ if text.contains("://") => {
             return Err("expected `zk:host:port,host:port/chroot`, `etcd:http://host:port` or `memory:name`".into());
         }
-        // Without a scheme it is ZooKeeper's own connection string.
+        // Text without a scheme is a ZooKeeper connection string.
         _ => ("zk", text),
     };
     match scheme {
@@ -187,14 +182,13 @@ fn parse_store(text: &str) -> Result<Address, String> {
             let endpoints = rest.split(',').map(|one| endpoint(one.trim())).collect::<Result<Vec<_>, _>>()?;
             let secured = endpoints.iter().filter(|endpoint| endpoint.starts_with("https://")).count();
             if secured != 0 && secured != endpoints.len() {
-                return Err("some of its servers are `http://` and some `https://`: write one of them for all".into());
+                return Err("the endpoints mix `http://` and `https://`: use one of them for all".into());
             }
             Ok(Address::Etcd { endpoints })
         }
-        "memory" if rest.is_empty() => Err("it has no name: `memory:local`".into()),
+        "memory" if rest.is_empty() => Err("the store name is missing: write for example `memory:local`".into()),
         "memory" => Ok(Address::Memory { name: rest.into() }),
-        "rocksdb" => Err("a RocksDB store of the original cannot be opened: standalone keeps its own embedded store, \
-                          clusters need `zk:` or `etcd:`"
+        "rocksdb" => Err("Pulsar's RocksDB metadata store cannot be opened: standalone uses its own embedded store, and clusters need `zk:` or `etcd:`"
             .into()),
         _ => Err("Oxia is not supported: use `zk:host:port` or `etcd:http://host:port`".into()),
     }
@@ -208,7 +202,8 @@ fn other_etcd_layout(rest: &str) -> String {
     )
 }
 
-/// etcd has no chroot. `/ledgers`, which the original's brokers append to a service URI, says what holds anyway.
+/// Parses one etcd endpoint. etcd has no chroot, so the only path accepted is `/ledgers`, which Pulsar's brokers append
+/// to a service URI and which is the ledgers root anyway.
 fn endpoint(text: &str) -> Result<String, String> {
     let (scheme, rest) = match text.split_once("://") {
         Some((scheme @ ("http" | "https"), rest)) => (scheme, rest),
@@ -217,7 +212,7 @@ fn endpoint(text: &str) -> Result<String, String> {
     };
     let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
     if !matches!(path.trim_end_matches('/'), "" | "ledgers") {
-        return Err(format!("`{text}`: a path behind an etcd server has no meaning, leave it out"));
+        return Err(format!("`{text}`: a path after an etcd endpoint has no meaning, leave it out"));
     }
     Ok(format!("{scheme}://{}", host(server, ETCD_PORT)?))
 }
@@ -226,7 +221,7 @@ fn hosts(text: &str, separators: &[char], default_port: u16) -> Result<Vec<Strin
     text.split(separators).map(|one| host(one.trim(), default_port)).collect()
 }
 
-/// `host`, `host:port` or `[ipv6]:port`, completed by the port.
+/// Parses `host`, `host:port` or `[ipv6]:port`, and adds the default port if none is given.
 fn host(text: &str, default_port: u16) -> Result<String, String> {
     let (name, port) = match text.rsplit_once(':') {
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
@@ -260,7 +255,7 @@ impl fmt::Display for Address {
 }
 
 impl fmt::Display for ServiceUri {
-    /// As BookKeeper writes it; stores that only Pulsar knows keep the root of ledgers to themselves.
+    /// Formats the URI as BookKeeper does. The `metadata-store:` form, which only Pulsar knows, omits the ledgers root.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let manager = match self.ledger_manager {
             LedgerManager::AsLayoutSays => "",

@@ -1,5 +1,5 @@
-//! The rules of [`MetadataStore`], one function each, to be run against every store: go through [`RULES`] and give each
-//! rule a [`Subject`] with an empty tree.
+//! Conformance suite for [`MetadataStore`], with one function per rule. To test a backend, iterate over [`RULES`] and
+//! give each rule a [`Subject`] with an empty tree.
 
 #![allow(clippy::unwrap_used, reason = "this is test code that other crates' tests can also run")]
 
@@ -16,19 +16,19 @@ use crate::{CreateMode, Event, Expected, MetadataError, MetadataStore, SessionSt
 /// A store under test.
 #[async_trait]
 pub trait Subject: Send + Sync {
-    /// The store as it is now; [`Subject::restart`] replaces it.
+    /// Returns the current store. [`Subject::restart`] replaces it.
     fn store(&self) -> Arc<dyn MetadataStore>;
-    /// Makes the store's session end and a new one begin.
+    /// Ends the store's session and starts a new one.
     async fn expire_session(&self);
-    /// What the death and return of the process does to the store.
+    /// Simulates a crash and restart of the process that uses the store.
     async fn restart(&self);
-    /// A second session on the same tree; none where there cannot be one.
+    /// Opens a second session on the same tree, or returns `None` if the backend has only one session.
     async fn another(&self) -> Option<Arc<dyn MetadataStore>> {
         None
     }
 }
 
-/// A rule, boxed.
+/// A conformance rule: an async function that panics if the store violates the rule.
 pub type Rule = for<'a> fn(&'a dyn Subject) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 macro_rules! rules {
@@ -74,6 +74,7 @@ rules![
     a_closed_store_refuses_everything,
 ];
 
+/// Reads of a missing node find nothing, `delete` fails with `NotFound`, and `delete_recursive` succeeds.
 pub async fn a_node_that_was_never_written_is_absent(subject: &dyn Subject) {
     let store = subject.store();
     assert_eq!(store.get("/a").await.unwrap(), None);
@@ -83,6 +84,7 @@ pub async fn a_node_that_was_never_written_is_absent(subject: &dyn Subject) {
     store.delete_recursive("/a").await.unwrap();
 }
 
+/// The first write gives version 0, and each later write adds 1.
 pub async fn versions_count_from_zero(subject: &dyn Subject) {
     let store = subject.store();
     for version in 0..3 {
@@ -91,9 +93,9 @@ pub async fn versions_count_from_zero(subject: &dyn Subject) {
     }
 }
 
+/// A `put` with the wrong expected version changes nothing and reports the version found.
 pub async fn put_compares_versions(subject: &dyn Subject) {
     let store = subject.store();
-    // (expected, version found or none) → written?
     let refused = store.put("/a", value("0"), Expected::Version(0)).await;
     assert!(matches!(refused, Err(MetadataError::BadVersion { found: None, .. })), "{refused:?}");
     store.put("/a", value("0"), Expected::Absent).await.unwrap();
@@ -106,6 +108,7 @@ pub async fn put_compares_versions(subject: &dyn Subject) {
     assert_eq!(store.get("/a").await.unwrap().unwrap().value, value("1"));
 }
 
+/// A node's version does not survive its deletion.
 pub async fn a_node_created_again_starts_at_version_zero(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("0"), Expected::Any).await.unwrap();
@@ -114,6 +117,7 @@ pub async fn a_node_created_again_starts_at_version_zero(subject: &dyn Subject) 
     assert_eq!(store.put("/a", value("2"), Expected::Any).await.unwrap().version, 0);
 }
 
+/// A write keeps the creation time and never moves the modification time backwards.
 pub async fn created_and_modified_times_are_kept(subject: &dyn Subject) {
     let store = subject.store();
     let first = store.put("/a", value("0"), Expected::Any).await.unwrap();
@@ -124,6 +128,7 @@ pub async fn created_and_modified_times_are_kept(subject: &dyn Subject) {
     assert_eq!(store.get("/a").await.unwrap().unwrap().stat, second);
 }
 
+/// Missing parents are created empty and persistent, also for an ephemeral child.
 pub async fn parents_come_along_empty(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a/b/c", value("x"), Expected::Absent).await.unwrap();
@@ -133,11 +138,12 @@ pub async fn parents_come_along_empty(subject: &dyn Subject) {
     }
     store.create("/d/e", value("x"), CreateMode::Ephemeral).await.unwrap();
     assert!(!store.get("/d").await.unwrap().unwrap().stat.ephemeral);
-    // And they stay when their last child goes.
+    // Parents remain when their last child is deleted.
     store.delete("/a/b/c", Expected::Any).await.unwrap();
     assert!(store.exists("/a/b").await.unwrap());
 }
 
+/// Creating an existing node fails with `BadVersion` and keeps its value.
 pub async fn create_refuses_an_existing_node(subject: &dyn Subject) {
     let store = subject.store();
     for mode in [CreateMode::Persistent, CreateMode::Ephemeral] {
@@ -150,6 +156,7 @@ pub async fn create_refuses_an_existing_node(subject: &dyn Subject) {
     }
 }
 
+/// Exactly one of several concurrent creations of a path succeeds.
 pub async fn one_of_many_creators_wins(subject: &dyn Subject) {
     let store = subject.store();
     let tries = (0..20).map(|_| store.create("/a", Bytes::new(), CreateMode::Persistent));
@@ -158,6 +165,7 @@ pub async fn one_of_many_creators_wins(subject: &dyn Subject) {
     assert!(results.iter().all(|result| result.as_ref().err().is_none_or(MetadataError::is_bad_version)));
 }
 
+/// Exactly one of several concurrent writes that expect the same version succeeds.
 pub async fn one_of_many_writers_of_a_version_wins(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", Bytes::new(), Expected::Absent).await.unwrap();
@@ -171,6 +179,7 @@ pub async fn one_of_many_writers_of_a_version_wins(subject: &dyn Subject) {
     }
 }
 
+/// A `delete` with the wrong expected version fails with `BadVersion`.
 pub async fn delete_compares_versions(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("0"), Expected::Any).await.unwrap();
@@ -183,6 +192,7 @@ pub async fn delete_compares_versions(subject: &dyn Subject) {
     assert!(store.delete("/a", Expected::Version(1)).await.unwrap_err().is_not_found());
 }
 
+/// Deleting a node that has children fails with `NotEmpty`.
 pub async fn delete_refuses_a_node_with_children(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a/b", value("x"), Expected::Any).await.unwrap();
@@ -192,6 +202,7 @@ pub async fn delete_refuses_a_node_with_children(subject: &dyn Subject) {
     store.delete("/a", Expected::Any).await.unwrap();
 }
 
+/// A recursive delete spares siblings whose names merely start with the same characters.
 pub async fn recursive_delete_takes_exactly_the_subtree(subject: &dyn Subject) {
     let store = subject.store();
     for path in ["/a/b/c/d", "/a/b-c/d", "/a/b0", "/ab", "/a/b/e"] {
@@ -206,6 +217,7 @@ pub async fn recursive_delete_takes_exactly_the_subtree(subject: &dyn Subject) {
     }
 }
 
+/// `children` lists only direct children, by name and in byte order.
 pub async fn children_are_names_in_order(subject: &dyn Subject) {
     let store = subject.store();
     for path in ["/a/c", "/a/b/x/y", "/a/b-d", "/a/%2F+é", "/ab", "/a/b0"] {
@@ -218,6 +230,7 @@ pub async fn children_are_names_in_order(subject: &dyn Subject) {
     assert!(top.contains(&"a".to_owned()) && top.contains(&"ab".to_owned()), "{top:?}");
 }
 
+/// The root always exists, and every write to it fails with `InvalidPath`.
 pub async fn the_root_can_only_be_read(subject: &dyn Subject) {
     let store = subject.store();
     assert!(store.exists("/").await.unwrap());
@@ -233,6 +246,7 @@ pub async fn the_root_can_only_be_read(subject: &dyn Subject) {
     }
 }
 
+/// Every operation rejects a malformed path with `InvalidPath`.
 pub async fn wrong_paths_are_refused(subject: &dyn Subject) {
     let store = subject.store();
     for path in ["", "a", "/a/", "//a", "/a//b", "/a\0"] {
@@ -251,6 +265,7 @@ pub async fn wrong_paths_are_refused(subject: &dyn Subject) {
     }
 }
 
+/// Every backend stores a value of 1 000 000 bytes, and an empty one.
 pub async fn a_value_of_a_megabyte_is_kept(subject: &dyn Subject) {
     let store = subject.store();
     let large: Bytes = (0..1_000_000u32).map(|n| (n % 251) as u8).collect();
@@ -260,6 +275,7 @@ pub async fn a_value_of_a_megabyte_is_kept(subject: &dyn Subject) {
     assert_eq!(store.get("/a").await.unwrap().unwrap().value, Bytes::new());
 }
 
+/// All name prefixes below one parent share a counter, which starts at 0.
 pub async fn sequence_numbers_have_ten_digits_and_belong_to_the_parent(subject: &dyn Subject) {
     let store = subject.store();
     let mut numbers = Vec::new();
@@ -276,6 +292,7 @@ pub async fn sequence_numbers_have_ten_digits_and_belong_to_the_parent(subject: 
     assert_eq!(created.path, "/counters/name/-0000000000");
 }
 
+/// Sequence numbers keep increasing across deletions and restarts.
 pub async fn sequence_numbers_never_come_back(subject: &dyn Subject) {
     let mut seen = BTreeSet::new();
     for round in 0..3 {
@@ -292,6 +309,7 @@ pub async fn sequence_numbers_never_come_back(subject: &dyn Subject) {
     }
 }
 
+/// `Stat::ephemeral` and `Stat::mine` are set for the session's ephemeral nodes, also after a write.
 pub async fn an_ephemeral_node_knows_its_session(subject: &dyn Subject) {
     let store = subject.store();
     let created = store.create("/a", value("0"), CreateMode::Ephemeral).await.unwrap();
@@ -303,6 +321,7 @@ pub async fn an_ephemeral_node_knows_its_session(subject: &dyn Subject) {
     assert!(!stat.ephemeral && !stat.mine);
 }
 
+/// Creating a node below an ephemeral node fails with `EphemeralParent`.
 pub async fn an_ephemeral_node_has_no_children(subject: &dyn Subject) {
     let store = subject.store();
     store.create("/a", value("0"), CreateMode::Ephemeral).await.unwrap();
@@ -317,6 +336,7 @@ pub async fn an_ephemeral_node_has_no_children(subject: &dyn Subject) {
     assert_eq!(store.children("/a").await.unwrap(), Vec::<String>::new());
 }
 
+/// Session expiry deletes ephemeral nodes, keeps persistent ones and increases the session's generation.
 pub async fn ephemeral_nodes_go_with_their_session(subject: &dyn Subject) {
     let store = subject.store();
     let mut session = store.session();
@@ -334,6 +354,7 @@ pub async fn ephemeral_nodes_go_with_their_session(subject: &dyn Subject) {
     assert!(again.stat.mine);
 }
 
+/// The ephemeral nodes of a previous process are gone after a restart, and can be created again.
 pub async fn ephemeral_nodes_do_not_survive_a_restart(subject: &dyn Subject) {
     subject.store().create("/a/e", value("x"), CreateMode::Ephemeral).await.unwrap();
     subject.store().create("/a/e-", value("x"), CreateMode::EphemeralSequential).await.unwrap();
@@ -343,6 +364,7 @@ pub async fn ephemeral_nodes_do_not_survive_a_restart(subject: &dyn Subject) {
     assert!(created.stat.mine);
 }
 
+/// Values, attributes and deletions that were acknowledged are still there after a restart.
 pub async fn acknowledged_writes_survive_a_restart(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a/b", value("0"), Expected::Any).await.unwrap();
@@ -356,6 +378,7 @@ pub async fn acknowledged_writes_survive_a_restart(subject: &dyn Subject) {
     assert_eq!(subject.store().children("/a").await.unwrap(), ["b"]);
 }
 
+/// A watch reports creations, modifications, deletions and changes to the list of children.
 pub async fn a_watch_hears_every_kind_of_change(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("x"), Expected::Any).await.unwrap();
@@ -380,6 +403,7 @@ pub async fn a_watch_hears_every_kind_of_change(subject: &dyn Subject) {
     expect(&mut watch, deleted("/a")).await;
 }
 
+/// A watch reports nothing about paths that merely start with the same characters.
 pub async fn a_watch_hears_only_its_subtree(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("x"), Expected::Any).await.unwrap();
@@ -391,6 +415,7 @@ pub async fn a_watch_hears_only_its_subtree(subject: &dyn Subject) {
     assert_eq!(watch.next().await, Some(created("/a/z")));
 }
 
+/// A write that fails produces no watch event.
 pub async fn refused_writes_are_not_heard(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a/b", value("x"), Expected::Any).await.unwrap();
@@ -402,6 +427,7 @@ pub async fn refused_writes_are_not_heard(subject: &dyn Subject) {
     assert_eq!(watch.next().await, Some(modified("/a/b")));
 }
 
+/// A watch whose queue overflows receives `Resync` and then continues.
 pub async fn a_slow_watch_is_told_to_start_over(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("x"), Expected::Any).await.unwrap();
@@ -414,6 +440,7 @@ pub async fn a_slow_watch_is_told_to_start_over(subject: &dyn Subject) {
     expect(&mut watch, created("/a/last")).await;
 }
 
+/// After session expiry, a watch receives `Resync` and then continues.
 pub async fn a_new_session_tells_watches_to_start_over(subject: &dyn Subject) {
     let store = subject.store();
     let mut watch = store.watch("/a");
@@ -423,6 +450,7 @@ pub async fn a_new_session_tells_watches_to_start_over(subject: &dyn Subject) {
     expect(&mut watch, created("/a")).await;
 }
 
+/// Watch events arrive in the order of the writes.
 pub async fn changes_are_heard_in_their_order(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("x"), Expected::Any).await.unwrap();
@@ -444,6 +472,7 @@ pub async fn changes_are_heard_in_their_order(subject: &dyn Subject) {
     }
 }
 
+/// Two sessions draw increasing sequence numbers from the same counter.
 pub async fn numbers_are_shared_between_sessions(subject: &dyn Subject) {
     let Some(other) = subject.another().await else { return };
     let store = subject.store();
@@ -459,6 +488,7 @@ pub async fn numbers_are_shared_between_sessions(subject: &dyn Subject) {
     other.close().await;
 }
 
+/// Another session can read, write and delete an ephemeral node without becoming its owner.
 pub async fn others_see_and_may_remove_an_ephemeral_node(subject: &dyn Subject) {
     let Some(other) = subject.another().await else { return };
     let store = subject.store();
@@ -468,7 +498,7 @@ pub async fn others_see_and_may_remove_an_ephemeral_node(subject: &dyn Subject) 
     assert!(seen.stat.ephemeral && !seen.stat.mine);
     let stat = other.put("/a/e", value("y"), Expected::Version(0)).await.unwrap();
     assert!(stat.ephemeral && !stat.mine);
-    assert!(store.get("/a/e").await.unwrap().unwrap().stat.mine, "who writes it does not take it");
+    assert!(store.get("/a/e").await.unwrap().unwrap().stat.mine, "a write by another session does not change the owner");
     other.delete("/a/e", Expected::Version(1)).await.unwrap();
     expect(&mut watch, deleted("/a/e")).await;
     assert!(!store.exists("/a/e").await.unwrap());
@@ -477,6 +507,7 @@ pub async fn others_see_and_may_remove_an_ephemeral_node(subject: &dyn Subject) 
     other.close().await;
 }
 
+/// Closing a session deletes its ephemeral nodes and notifies the watches of other sessions.
 pub async fn others_hear_when_a_session_ends(subject: &dyn Subject) {
     let Some(other) = subject.another().await else { return };
     let store = subject.store();
@@ -488,6 +519,7 @@ pub async fn others_hear_when_a_session_ends(subject: &dyn Subject) {
     assert!(!store.exists("/a/e").await.unwrap());
 }
 
+/// After `close` the session is lost, watches end and every operation fails.
 pub async fn a_closed_store_refuses_everything(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("x"), Expected::Any).await.unwrap();
@@ -509,7 +541,7 @@ pub async fn a_closed_store_refuses_everything(subject: &dyn Subject) {
     }
 }
 
-/// Skips what a store may say besides.
+/// Waits for the `expected` event, skipping any additional events that a backend sends.
 async fn expect(watch: &mut Watch, expected: Event) {
     let mut skipped = Vec::new();
     while let Some(event) = watch.next().await {
@@ -541,7 +573,7 @@ fn children_changed(path: &str) -> Event {
     Event::ChildrenChanged { path: path.into() }
 }
 
-/// Runs futures side by side; results in their order.
+/// Runs futures concurrently and returns their results in the order given.
 async fn all<F: Future + Unpin>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     let mut running: Vec<(F, Option<F::Output>)> = futures.map(|future| (future, None)).collect();
     std::future::poll_fn(|cx| {

@@ -1,4 +1,4 @@
-//! The door to every store by its address.
+//! Opens a metadata store by its address.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -11,23 +11,24 @@ use crate::etcd::EtcdStore;
 use crate::zookeeper::ZooKeeperStore;
 use crate::{Address, BadConfig, MemoryStore, MetadataStore};
 
-/// How to connect. The defaults are those of the original's configuration files and start scripts.
+/// Connection settings. The defaults are those of Pulsar's configuration files and start scripts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectOptions {
-    /// How long the store keeps our ephemeral nodes without hearing of us: `zkTimeout`, `metadataStoreSessionTimeoutMillis`.
-    /// Servers have bounds of their own and round it into them.
+    /// How long the store keeps the session's ephemeral nodes without contact with this client (`zkTimeout`,
+    /// `metadataStoreSessionTimeoutMillis`). Servers clamp the value to their own bounds.
     pub session_timeout: Duration,
-    /// How long one call may take, waits for a lost connection included: `metadataStoreOperationTimeoutSeconds`. A write
-    /// that takes longer is answered with "outcome unknown".
+    /// Timeout of one call, including any wait for a reconnection (`metadataStoreOperationTimeoutSeconds`). A write
+    /// that times out fails with "outcome unknown".
     pub operation_timeout: Duration,
     /// How long [`connect`] tries to get a first session before it gives up.
     pub connect_deadline: Duration,
-    /// What one request to ZooKeeper may hold, its value included: `jute.maxbuffer`. Larger values are refused; so are those beyond the
-    /// servers' own limit, which has the same name. etcd has a limit of its servers only.
+    /// Maximum size of one ZooKeeper request including its value (`jute.maxbuffer`). Larger values are rejected, as are
+    /// values above the servers' own limit of the same name. On etcd only the servers' limit applies.
     pub max_packet_bytes: usize,
-    /// The file with certificates and logins, YAML for etcd and properties for ZooKeeper: `metadataStoreConfigPath`.
+    /// The file that configures certificates and credentials (`metadataStoreConfigPath`): YAML for etcd, Java
+    /// properties for ZooKeeper.
     pub config_path: Option<PathBuf>,
-    /// New nodes of ZooKeeper are only for those who log in as we do: `zkEnableSecurity`.
+    /// Whether new ZooKeeper nodes get an ACL that restricts them to this client's identity (`zkEnableSecurity`).
     pub private_nodes: bool,
 }
 
@@ -44,14 +45,14 @@ impl Default for ConnectOptions {
     }
 }
 
-/// Why there is no connection.
+/// Why [`connect`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("{service} is too old: {oldest} or newer is needed")]
     TooOld { service: &'static str, oldest: &'static str },
     #[error(transparent)]
     Config(#[from] BadConfig),
-    /// Protection is asked for that would not be there.
+    /// The configuration asks for a security feature that would have no effect.
     #[error("{0}")]
     Unprotected(&'static str),
     #[error("cannot listen on 127.0.0.1, which TLS to ZooKeeper needs")]
@@ -62,15 +63,16 @@ pub enum ConnectError {
         "the metadata store refuses the connection: {reason}. Logins and certificates go into the file of metadataStoreConfigPath"
     )]
     Refused { reason: String },
-    /// Worth another try.
+    /// No session was established before the deadline. A retry can succeed.
     #[error("no metadata session on `{servers}` within {within:?}: {reason}; does a server run there?")]
     Unreachable { servers: String, within: Duration, reason: String },
 }
 
 /// Connects to the store at `address` and waits for a session.
 ///
-/// Call it inside a tokio runtime with timers, which must live as long as the store: its background tasks run there. Calls
-/// of the store may come from any such runtime. The session ends when the last handle is dropped.
+/// Call this function inside a tokio runtime with timers. The runtime must outlive the store, whose background tasks
+/// run on it. The store's methods may be called from any such runtime. The session ends when the last handle is
+/// dropped.
 pub async fn connect(address: &Address, options: &ConnectOptions) -> Result<Arc<dyn MetadataStore>, ConnectError> {
     match address {
         Address::Memory { name } => Ok(Arc::new(memory(name))),
@@ -78,13 +80,14 @@ pub async fn connect(address: &Address, options: &ConnectOptions) -> Result<Arc<
             Ok(Arc::new(ZooKeeperStore::connect(servers, chroot.as_deref(), options).await?))
         }
         Address::Etcd { .. } if options.private_nodes => Err(ConnectError::Unprotected(
-            "zkEnableSecurity protects nothing on etcd: take it away, and give etcd a user with a role instead",
+            "zkEnableSecurity protects nothing on etcd: remove the setting, and configure an etcd user with a role instead",
         )),
         Address::Etcd { endpoints } => Ok(Arc::new(EtcdStore::connect(endpoints, options).await?)),
     }
 }
 
-/// The original's rule: `local` is private, other names are shared within the process for as long as it runs.
+/// Follows Pulsar's rule: `local` is private to the connection, and other names are shared for the lifetime of the
+/// process.
 fn memory(name: &str) -> MemoryStore {
     static SHARED: Mutex<Option<HashMap<String, MemoryStore>>> = Mutex::new(None);
     if name == "local" {

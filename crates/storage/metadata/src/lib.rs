@@ -1,21 +1,39 @@
-//! Where a cluster keeps what it knows about itself: a tree of small versioned nodes.
+//! The metadata store: a tree of small versioned nodes in which a cluster keeps its configuration and coordination
+//! state.
 //!
-//! What lives here: the [`MetadataStore`] trait (compare-and-set by version, ephemeral and sequential nodes, recursive
-//! watches, sessions) and the stores behind it: [`MemoryStore`] for tests, [`EmbeddedStore`], one file on the local disk,
-//! for `standalone`, and ZooKeeper and etcd for clusters. The trait is what all of them can keep, no more.
+//! This crate contains the [`MetadataStore`] trait (compare-and-set by version, ephemeral and sequential nodes,
+//! recursive watches, sessions) and its backends: [`MemoryStore`] for tests, [`EmbeddedStore`] (one file on the local
+//! disk) for `standalone`, and ZooKeeper and etcd for clusters. The trait offers only what every backend can guarantee.
 //!
-//! What this room must never know: what a node's bytes mean. Ledgers, topics and brokers are other rooms' words.
+//! The crate never interprets the value of a node, and must not depend on the crates that define ledgers, topics or
+//! brokers.
 //!
-//! Read first: [`MetadataStore`], [`MetadataError`], [`Event`]; [`connect`] opens a store by its [`Address`]; then `tree`
-//! (the rules of the tree, one place for every local store), `embedded` (how a commit becomes durable), `zookeeper`
-//! and `etcd` (the original's layouts there, and what an answer, or none, means).
+//! Read [`MetadataStore`], [`MetadataError`] and [`Event`] first; [`connect`] opens a store by its [`Address`]. Then
+//! read `tree` (the rules of the tree, shared by the local backends), `embedded` (how a commit becomes durable), and
+//! `zookeeper` and `etcd` (Pulsar's layouts on those servers, and how responses and lost responses are interpreted).
 //!
-//! Tests: [`conformance`] holds one function per rule of the trait; `tests/conformance.rs` runs it against every local
-//! store and `tests/remote/` against real servers behind a network that can be cut; `tests/crash.rs` cuts the embedded
-//! store's disk at every write, `tests/embedded.rs` is about its file.
+//! [`conformance`] has one function per rule of the trait. `tests/conformance.rs` runs the rules against every local
+//! backend, and `tests/remote/` against real servers behind a proxy that can cut the network. `tests/crash.rs` fails
+//! the embedded store's disk at every write, and `tests/embedded.rs` tests its file format.
 //!
-//! **Invariants.** Every parent of a node exists (on etcd: of a node that this crate wrote). A write whose future returned `Ok` survives `kill -9` and power loss. A
-//! write whose outcome is not known is never reported as failed. A sequence number is never given out twice.
+//! # Invariants
+//!
+//! - Every parent of a node exists (on etcd, every parent of a node that this crate wrote).
+//! - A write whose future returned `Ok` survives `kill -9` and power loss.
+//! - A write whose outcome is unknown is never reported as failed.
+//! - A sequence number is never issued twice.
+//!
+//! # Where to start
+//!
+//! - To change the syntax of store addresses, start in `address`. `connect` opens a store, and `remote` has the retry
+//!   logic.
+//! - To change how corruption of the embedded file is detected, start in `embedded::file` (mind the format version and
+//!   the golden files of the tests) and `embedded::checksums`.
+//! - To change how a backup copies the embedded store, start in `embedded::copying`.
+//! - To add an fsync, name its sync point and add it to [`sync_points::ALL`].
+//! - To change certificates and credentials, start in `zookeeper::config`, `zookeeper::tunnel` and `etcd::config`.
+//! - To change the size limit of a ZooKeeper node, start in `zookeeper::sizes`.
+//! - To change how a lost response or session is handled, start in `requests` and `session` of `zookeeper` or `etcd`.
 
 use std::io;
 use std::sync::Arc;
@@ -48,11 +66,12 @@ pub use secured::{BadConfig, refusals};
 pub use session::{Session, SessionState, SessionWatch};
 pub use watch::{Event, WATCH_QUEUE_EVENTS, Watch};
 
-/// Largest value of a node, but on ZooKeeper, where [`ConnectOptions::max_packet_bytes`] and the servers' own limit say it. By default
-/// these take 1 MiB, and those of etcd 1.5 MiB, so portable callers stay well below.
+/// Maximum size of a node's value. On ZooKeeper, [`ConnectOptions::max_packet_bytes`] and the servers' own limit apply
+/// instead. By default ZooKeeper servers accept 1 MiB and etcd servers 1.5 MiB, so portable callers stay well below
+/// this constant.
 pub const MAX_VALUE_BYTES: usize = 8 << 20;
 
-/// Milliseconds since the Unix epoch. Stores ask it for the created and modified times, and for nothing else.
+/// Returns milliseconds since the Unix epoch. Stores use it only for the creation and modification times of nodes.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// A tree of nodes, each with a value and a version.
@@ -61,84 +80,88 @@ pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 /// cannot be written. A future that is dropped after its first poll may or may not have had its effect.
 #[async_trait]
 pub trait MetadataStore: Send + Sync {
-    /// The node at `path`, or `None`. Sees every write that was acknowledged before the call, to whomever.
+    /// Returns the node at `path`, or `None`. The read sees every write that was acknowledged to any client before the
+    /// call.
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError>;
 
-    /// Writes a node's value if its version is as expected. A node that comes into being is persistent, starts at version
-    /// 0, and brings its missing parents (with empty values) along; an existing ephemeral node stays ephemeral.
+    /// Writes a node's value if its version is as expected. A new node is persistent and starts at version 0, and its
+    /// missing parents are created with empty values. An existing ephemeral node stays ephemeral.
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Result<Stat, MetadataError>;
 
-    /// Creates a node; [`MetadataError::BadVersion`] if it is there already (never for sequential modes). Missing
-    /// parents come along, persistent and empty. An ephemeral node cannot have children.
+    /// Creates a node, or fails with [`MetadataError::BadVersion`] if it already exists (never in sequential modes).
+    /// Missing parents are created persistent and empty. An ephemeral node cannot have children.
     ///
-    /// Sequential modes append the parent's next number as `%010d` directly to `path` (`/ledgers/idgen/ID-` becomes
-    /// `/ledgers/idgen/ID-0000000000`); the whole path is in [`Created`]. Sessions share the numbers, and none comes back
-    /// while the parent exists; on ZooKeeper and etcd a parent that is deleted and created anew counts from 0 again.
+    /// Sequential modes append the parent's next sequence number as `%010d` directly to `path` (`/ledgers/idgen/ID-`
+    /// becomes `/ledgers/idgen/ID-0000000000`); [`Created`] has the full path. All sessions share the counter, and no
+    /// number is reused while the parent exists. On ZooKeeper and etcd, a parent that is deleted and created again
+    /// restarts at 0.
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Result<Created, MetadataError>;
 
-    /// Deletes a node without children. [`Expected::Absent`] makes no sense here and is answered with `BadVersion`.
+    /// Deletes a node that has no children. [`Expected::Absent`] makes no sense here and fails with `BadVersion`.
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError>;
 
-    /// Deletes a node and all below it; no error if there is none. Remote stores may stop half-way when they fail:
-    /// call it again.
+    /// Deletes a node and all its descendants; a missing node is not an error. A remote store may fail after a partial
+    /// deletion, in which case the caller should retry.
     async fn delete_recursive(&self, path: &str) -> Result<(), MetadataError>;
 
-    /// Names (not paths) of the nodes directly below `path`, sorted by their bytes; empty if there is no such node.
+    /// Returns the names (not paths) of the direct children of `path` in byte order, or an empty list if the node does
+    /// not exist.
     async fn children(&self, path: &str) -> Result<Vec<String>, MetadataError>;
 
-    /// Whether there is a node.
+    /// Returns whether a node exists at `path`.
     async fn exists(&self, path: &str) -> Result<bool, MetadataError>;
 
-    /// Changes of the node `prefix` and of all below it (`/a` covers `/a` and `/a/b`, not `/ab`), from now on, in the
-    /// order they took effect. An event is delivered after a read would see the change. What cannot be told in this way, after a
-    /// connection was lost, is replaced by [`Event::Resync`].
+    /// Watches the node `prefix` and its descendants (`/a` covers `/a` and `/a/b`, but not `/ab`) from now on. Events
+    /// arrive in the order in which the changes took effect, each after a read would see the change. If changes were
+    /// missed, as after a lost connection, [`Event::Resync`] replaces them.
     fn watch(&self, prefix: &str) -> Watch;
 
     /// The session that owns this store's ephemeral nodes.
     fn session(&self) -> SessionWatch;
 
-    /// Ends the session in good order, so that nobody has to wait for it to expire: on return its ephemeral nodes are
-    /// gone, unless the store cannot be reached. Afterwards every call fails. Dropping the store does the same without
-    /// telling when; a process that ends right after a drop may leave its nodes to the session's timeout.
+    /// Ends the session cleanly, so that other clients need not wait for it to expire. On return its ephemeral nodes
+    /// are deleted, unless the store is unreachable, and every later call fails. Dropping the store does the same
+    /// asynchronously, so a process that exits right after the drop may leave its nodes until the session times out.
     ///
-    /// A wrapper around another store passes it on; by default there is nothing to end.
+    /// A wrapper around another store must forward this call. The default implementation does nothing.
     async fn close(&self) {}
 }
 
-/// A node as read.
+/// The value and attributes of a node, as returned by a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub value: Bytes,
     pub stat: Stat,
 }
 
-/// What is known about a node besides its value.
+/// The attributes of a node other than its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stat {
-    /// Counts this node's writes from 0; starts anew when a node is deleted and created again.
+    /// Counts the node's writes from 0. It restarts when the node is deleted and created again.
     pub version: i64,
-    /// Milliseconds since the Unix epoch by the server's clock; 0 on etcd, which keeps no times.
+    /// Creation time in milliseconds since the Unix epoch, by the server's clock. Always 0 on etcd, which stores no
+    /// times.
     pub created_ms: u64,
-    /// As `created_ms`.
+    /// Time of the last write in milliseconds since the Unix epoch, by the server's clock. Always 0 on etcd.
     pub modified_ms: u64,
-    /// Goes away with the session that created it.
+    /// Whether the node is deleted when the session that created it ends.
     pub ephemeral: bool,
-    /// Ephemeral and created by this store's present session.
+    /// Whether the node is ephemeral and belongs to this store's current session.
     pub mine: bool,
 }
 
-/// Which version a write expects to find.
+/// The precondition of a write: the version that it expects to find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// Whatever is there, or nothing.
+    /// No precondition: the node may have any version or be absent.
     Any,
-    /// No node.
+    /// The node must not exist.
     Absent,
-    /// A node with exactly this version.
+    /// The node must exist with exactly this version.
     Version(i64),
 }
 
-/// How long a created node lives and who names it.
+/// Whether a new node outlives its session, and whether the store appends a sequence number to its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CreateMode {
     Persistent,
@@ -157,24 +180,25 @@ impl CreateMode {
     }
 }
 
-/// A node that has just come into being.
+/// The result of [`MetadataStore::create`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Created {
-    /// With the number that a sequential mode appended.
+    /// Full path of the new node, including the number appended in a sequential mode.
     pub path: String,
     pub stat: Stat,
 }
 
-/// Why an operation had no (known) effect.
+/// Why an operation failed, or why its outcome is unknown.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum MetadataError {
-    /// The path itself is wrong; the same call will always fail.
+    /// The path is invalid, so the same call will always fail.
     #[error("cannot use metadata path `{path}`: {reason}")]
     InvalidPath { path: String, reason: &'static str },
-    /// More than [`MAX_VALUE_BYTES`], or than the server takes. `way_out`: how to raise the limit, if it can be raised.
+    /// The value exceeds [`MAX_VALUE_BYTES`] or the server's limit. `way_out` says how to raise the limit, if that is
+    /// possible.
     #[error("value for metadata node `{path}` has {size} bytes: this store takes at most {limit}{way_out}")]
     TooLarge { path: String, size: usize, limit: usize, way_out: &'static str },
-    /// Lost a race (or: is there already). Read again, decide again.
+    /// Another writer changed or created the node first. The caller should read the node again before it retries.
     #[error("metadata node `{path}` is not as expected: wanted {expected:?}, found version {found:?}")]
     BadVersion { path: String, expected: Expected, found: Option<i64> },
     #[error("no metadata node `{path}`")]
@@ -183,13 +207,13 @@ pub enum MetadataError {
     NotEmpty { path: String },
     #[error("metadata node `{path}` is ephemeral and cannot have children")]
     EphemeralParent { path: String },
-    /// The session is over and with it its ephemeral nodes; nothing was written.
+    /// The session has ended and its ephemeral nodes are deleted. Nothing was written.
     #[error("the metadata session is lost")]
     SessionLost,
-    /// The write may have taken effect, now or later: read before deciding anything.
+    /// The write may have taken effect or may still do so. The caller must read the node before it decides anything.
     #[error("the outcome of the metadata write is unknown: {reason}")]
     OutcomeUnknown { reason: Arc<str> },
-    /// Nothing was written; worth trying again once there is room.
+    /// The disk is nearly full and nothing was written. A retry can succeed once space has been freed.
     #[error("cannot write metadata: the disk is full, {available_bytes} bytes are left; free some space")]
     Full { available_bytes: u64 },
     /// An earlier commit failed. The store takes no more writes until the process is restarted.
@@ -197,21 +221,21 @@ pub enum MetadataError {
     Stopped { reason: Arc<str> },
     #[error("metadata store is closed")]
     Closed,
-    /// No server answered in time. Nothing was written; worth trying again.
+    /// No server responded in time. Nothing was written, and a retry can succeed.
     #[error("the metadata store cannot be reached: {reason}")]
     Unreachable { reason: Arc<str> },
-    /// A read failed, or a write before anything could have taken effect.
+    /// A read failed, or a write failed before it could take effect.
     #[error("metadata I/O failed: {0}")]
     Io(#[source] Arc<io::Error>),
 }
 
 impl MetadataError {
-    /// No store takes the path, however often it is asked.
+    /// Returns whether the path is invalid in every store, so that a retry is pointless.
     pub fn is_invalid_path(&self) -> bool {
         matches!(self, Self::InvalidPath { .. })
     }
 
-    /// Another writer was first: `BadVersion`, which is also how "exists already" is told.
+    /// Returns whether another writer was first. `BadVersion` also stands for "already exists".
     pub fn is_bad_version(&self) -> bool {
         matches!(self, MetadataError::BadVersion { .. })
     }
@@ -220,12 +244,12 @@ impl MetadataError {
         matches!(self, MetadataError::NotFound { .. })
     }
 
-    /// The write may have happened.
+    /// Returns whether the write may have taken effect despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, MetadataError::OutcomeUnknown { .. })
     }
 
-    /// Nothing happened, and the same call may succeed later without the caller changing anything.
+    /// Returns whether the call had no effect and may succeed later if it is repeated unchanged.
     pub fn is_retryable(&self) -> bool {
         matches!(self, MetadataError::Full { .. } | MetadataError::SessionLost | MetadataError::Unreachable { .. })
     }

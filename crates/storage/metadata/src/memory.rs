@@ -1,4 +1,5 @@
-//! A tree in memory, for tests: shared by any number of sessions, each of which a test can lose and regain.
+//! An in-memory store for tests. Any number of sessions share one tree, and a test can make each of them expire and
+//! recover.
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -23,7 +24,7 @@ use crate::{
 pub struct MemoryStore {
     shared: Arc<Shared>,
     session: SessionCell,
-    /// The newest session that ended before its users knew, by its generation; 0: none.
+    /// Generation of the newest session that expired without its users being notified, or 0 if there is none.
     expired: AtomicU64,
     watchers: Arc<Watchers>,
 }
@@ -36,7 +37,7 @@ struct Shared {
 #[derive(Default)]
 struct Tree {
     space: MemorySpace,
-    /// Every session's watches, so that they hear each other's changes.
+    /// The watches of all sessions, so that each receives the changes made by the others.
     watchers: Vec<Arc<Watchers>>,
     last_session: u64,
 }
@@ -48,22 +49,23 @@ impl Default for MemoryStore {
 }
 
 impl MemoryStore {
-    /// An empty tree whose clock ticks once a write.
+    /// Creates an empty tree whose clock advances by one millisecond per write.
     pub fn new() -> MemoryStore {
         let ticks = AtomicU64::new(1);
         MemoryStore::with_clock(Arc::new(move || ticks.fetch_add(1, Ordering::Relaxed)))
     }
 
+    /// Creates an empty tree that takes creation and modification times from `clock`.
     pub fn with_clock(clock: Clock) -> MemoryStore {
         MemoryStore::on(Arc::new(Shared { clock, tree: Mutex::default() }))
     }
 
-    /// Another session on the same tree.
+    /// Opens another session on the same tree.
     pub fn connect(&self) -> MemoryStore {
         MemoryStore::on(self.shared.clone())
     }
 
-    /// Ends the session: its ephemeral nodes go, and every call fails until [`MemoryStore::regain_session`].
+    /// Ends the session. Its ephemeral nodes are deleted, and every call fails until [`MemoryStore::regain_session`].
     pub fn lose_session(&self) {
         let session = self.session.get();
         let generation = session.generation;
@@ -73,7 +75,7 @@ impl MemoryStore {
             .expect("ending a session is never refused");
     }
 
-    /// A new session after a lost one; watches are told to start over.
+    /// Starts a new session after a lost one, and sends [`Event::Resync`] to the watches.
     pub fn regain_session(&self) {
         let mut tree = self.shared.tree.lock();
         tree.last_session += 1;
@@ -82,13 +84,13 @@ impl MemoryStore {
         self.watchers.publish(&[Event::Resync]);
     }
 
-    /// Tells the session's users for how long servers would keep its nodes without a word. Nothing in here counts that time.
+    /// Sets the session timeout that is reported to the session's users. This store does not enforce it.
     pub fn set_session_timeout(&self, timeout: Duration) {
         self.session.set(Session { timeout, ..self.session.get() });
     }
 
-    /// Tells the session's users that there is no contact with the servers, or again. Calls get through in any case: whether they
-    /// do is up to whoever plays the way to the servers.
+    /// Reports to the session's users that contact with the servers is lost or restored. Calls still succeed: blocking
+    /// them is up to the code that simulates the network.
     pub fn suspend_session(&self, is_suspended: bool) {
         let session = self.session.get();
         let state = if is_suspended { SessionState::Suspended } else { SessionState::Alive };
@@ -97,8 +99,8 @@ impl MemoryStore {
         }
     }
 
-    /// Ends the session as servers do that have not heard of it: its ephemeral nodes go and every call fails, but its users are
-    /// not told before [`MemoryStore::lose_session`].
+    /// Expires the session as a server does after the session timeout. Its ephemeral nodes are deleted and every call
+    /// fails, but its users are not notified until [`MemoryStore::lose_session`].
     pub fn expire_session(&self) {
         let generation = self.session.get().generation;
         let mut tree = self.shared.tree.lock();

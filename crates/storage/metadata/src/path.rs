@@ -1,11 +1,11 @@
-//! What a path is, and how it is ordered on disk.
+//! Validation of node paths, and their encoding as ordered storage keys.
 
 use crate::{CreateMode, MetadataError};
 
-/// Longest path.
+/// Maximum length of a path in bytes.
 pub const MAX_PATH_BYTES: usize = 4096;
 
-/// The parent of a path: `/a` of `/a/b`, `/` of `/a`, nothing of `/`.
+/// Returns the parent of a path: `/a` for `/a/b`, `/` for `/a`, and `None` for `/`.
 pub fn parent_of(path: &str) -> Option<&str> {
     match path.rfind('/')? {
         _ if path == "/" => None,
@@ -14,13 +14,13 @@ pub fn parent_of(path: &str) -> Option<&str> {
     }
 }
 
-/// The path and those above it, each once: the prefixes whose watches hear of it.
+/// Returns the path and each of its ancestors once. These are the prefixes whose watches receive its events.
 pub(crate) fn covering(path: &str) -> impl Iterator<Item = &str> {
     let above = path.match_indices('/').map(|(at, _)| &path[..at.max(1)]);
     above.chain((path != "/").then_some(path))
 }
 
-/// A path that may be read.
+/// Checks that a path is valid for reading.
 pub(crate) fn check(path: &str) -> Result<(), MetadataError> {
     let reason = if !path.starts_with('/') {
         "it must start with `/`"
@@ -36,7 +36,7 @@ pub(crate) fn check(path: &str) -> Result<(), MetadataError> {
     Err(MetadataError::InvalidPath { path: path.into(), reason })
 }
 
-/// A path that may be written.
+/// Checks that a path is valid for writing, which excludes the root.
 pub(crate) fn check_writable(path: &str) -> Result<(), MetadataError> {
     check(path)?;
     if path == "/" {
@@ -45,7 +45,7 @@ pub(crate) fn check_writable(path: &str) -> Result<(), MetadataError> {
     Ok(())
 }
 
-/// A path to which a number will be appended: unlike others it may end with `/`.
+/// Checks a path to which a sequence number will be appended. Unlike other paths, it may end with `/`.
 fn check_sequential(path: &str) -> Result<(), MetadataError> {
     match path.strip_suffix('/') {
         Some("") => Ok(()),
@@ -54,12 +54,12 @@ fn check_sequential(path: &str) -> Result<(), MetadataError> {
     }
 }
 
-/// A path at which a node is created.
+/// Checks the path of a node that is to be created in `mode`.
 pub(crate) fn check_created(path: &str, mode: CreateMode) -> Result<(), MetadataError> {
     if mode.is_sequential() { check_sequential(path) } else { check_writable(path) }
 }
 
-/// A value of at most `limit` bytes.
+/// Checks that a value has at most `limit` bytes.
 pub(crate) fn check_size(path: &str, value: &[u8], limit: usize) -> Result<(), MetadataError> {
     if value.len() > limit {
         return Err(MetadataError::TooLarge { path: path.into(), size: value.len(), limit, way_out: "" });
@@ -67,14 +67,14 @@ pub(crate) fn check_size(path: &str, value: &[u8], limit: usize) -> Result<(), M
     Ok(())
 }
 
-/// The key of a path: its depth (2 bytes, big-endian), then its bytes. So the children of one node lie side by side,
-/// and none of their own children between them.
+/// Returns the storage key of a path: its depth (2 bytes, big-endian) followed by its bytes. The children of a node are
+/// therefore adjacent, with no grandchildren between them.
 pub(crate) fn key(path: &str) -> Vec<u8> {
     let depth = if path == "/" { 0 } else { depth(path) };
     keyed(depth, path)
 }
 
-/// First and one-past-last key of the nodes `levels` (1 = children) below `path`.
+/// Returns the half-open key range of the nodes that are `levels` levels below `path` (1 means its children).
 pub(crate) fn keys_below(path: &str, levels: u16) -> (Vec<u8>, Vec<u8>) {
     let (base, depth) = if path == "/" { ("", 0) } else { (path, depth(path)) };
     let mut first = keyed(depth + levels, base);
@@ -84,13 +84,13 @@ pub(crate) fn keys_below(path: &str, levels: u16) -> (Vec<u8>, Vec<u8>) {
     (first, end)
 }
 
-/// The path of a key made by [`key`]; nothing if it is not one.
+/// Returns the path of a key made by [`key`], or `None` if the key is invalid.
 pub(crate) fn of_key(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key.get(2..)?).ok()
 }
 
 fn depth(path: &str) -> u16 {
-    // At most MAX_PATH_BYTES slashes.
+    // A path has at most `MAX_PATH_BYTES` slashes, so the count fits.
     path.bytes().filter(|byte| *byte == b'/').count() as u16
 }
 

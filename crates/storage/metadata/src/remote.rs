@@ -1,4 +1,5 @@
-//! What the stores behind a network have in common.
+//! Code shared by the ZooKeeper and etcd backends: retries, the in-flight limit and the tracking of ephemeral
+//! creations.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{ConnectError, MetadataError, SessionState};
 
-/// Waits between tries to get a session: short at first, since most interruptions are.
+/// Exponential backoff between attempts to get a session. It starts short, because most interruptions are short.
 pub(crate) struct Backoff {
     next: Duration,
 }
@@ -28,17 +29,18 @@ impl Backoff {
     }
 }
 
-/// Why there is no first session.
+/// Why an attempt to get the first session failed.
 pub(crate) enum NoSession {
-    /// There will be none.
+    /// The failure is permanent, so a retry is pointless.
     Ever(ConnectError),
+    /// The failure may be temporary. The string gives the reason.
     Yet(String),
 }
 
-/// Whoever starts a process is told what it waits for when a try has failed, or has taken so long.
+/// A starting process logs that it is waiting for the store after the first failed attempt, or after this long.
 const TELL_AFTER: Duration = Duration::from_secs(2);
 
-/// Tries to get a first session until there is one, or `within` is over.
+/// Retries `open` until it returns a session, fails permanently, or `within` has passed.
 pub(crate) async fn first_session<T, F: Future<Output = Result<T, NoSession>>>(
     servers: &str,
     within: Duration,
@@ -58,39 +60,40 @@ pub(crate) async fn first_session<T, F: Future<Output = Result<T, NoSession>>>(
         }
     };
     let telling = async {
-        // Either is the time to tell.
+        // Warn after the first failure or the timeout, whichever comes first.
         let _ = timeout(TELL_AFTER, failed.notified()).await;
         let reason = reason.lock().clone();
         tracing::warn!(servers, reason, "waiting for the metadata store, up to {within:?}");
         std::future::pending().await
     };
-    // Both go on until there is a result.
+    // The warning future never completes, so only the attempts can end the `select!`.
     let result = tokio::select! {
         result = timeout(within, tries) => result,
-        () = telling => unreachable!("it waits for ever"),
+        () = telling => unreachable!("the warning future never completes"),
     };
     result.unwrap_or_else(|_| {
         Err(ConnectError::Unreachable { servers: servers.to_owned(), within, reason: reason.lock().clone() })
     })
 }
 
-/// What becomes of a session that loses its connection is otherwise heard only when it is over.
+/// Logs the loss and return of the connection. Without this, the operator would learn of a problem only when the
+/// session expires.
 pub(crate) fn tell_interruption(servers: &str, before: SessionState, now: SessionState) {
     match (before, now) {
         (SessionState::Alive, SessionState::Suspended) => {
-            tracing::info!(servers, "the metadata store does not answer; the session lasts for a while");
+            tracing::info!(servers, "lost contact with the metadata store; the session stays valid until it times out");
         }
-        (SessionState::Suspended, SessionState::Alive) => tracing::info!(servers, "the metadata store answers again"),
+        (SessionState::Suspended, SessionState::Alive) => tracing::info!(servers, "contact with the metadata store is restored"),
         _ => {}
     }
 }
 
-/// Bytes of calls that may be on their way to a server, also while it cannot be reached: whoever brings more waits.
+/// Maximum bytes of calls in flight to a server, including while it is unreachable. Further calls wait.
 const ROOM_BYTES: usize = 32 << 20;
-/// What a call occupies besides its value.
+/// Bytes charged for each call in addition to its value.
 const CALL_BYTES: usize = 1 << 10;
 
-/// Bounds what waits for a server.
+/// Limits the bytes of calls that are waiting for a server.
 #[derive(Debug)]
 pub(crate) struct Room {
     bytes: Semaphore,
@@ -101,40 +104,40 @@ impl Room {
         Room { bytes: Semaphore::new(ROOM_BYTES) }
     }
 
-    /// Waits until a call with a value of `bytes` has room, which it has until the permit is dropped. After `deadline`
-    /// nothing was sent.
+    /// Waits for capacity for a call with a value of `bytes` bytes; the capacity is held until the permit is dropped.
+    /// Fails at `deadline`, in which case nothing was sent.
     pub(crate) async fn enter(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, MetadataError> {
         let wanted = (bytes + CALL_BYTES).min(ROOM_BYTES) as u32;
         match timeout_at(deadline, self.bytes.acquire_many(wanted)).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) => Err(MetadataError::Closed),
             Err(_) => {
-                Err(MetadataError::Unreachable { reason: "too many calls wait for their answers already".into() })
+                Err(MetadataError::Unreachable { reason: "too many requests are already waiting for a response".into() })
             }
         }
     }
 }
 
-/// Remembers which ephemeral nodes one session tried to create, because that can prove what an answer that was lost with
-/// its connection would have said: if the node is there, belongs to this session, and the session tried once only, then
-/// that try succeeded.
+/// Counts a session's attempts to create each ephemeral node, which can settle the outcome when a response is lost. If
+/// the node exists, belongs to this session, and the session made only one attempt, then that attempt succeeded.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     by_path: Mutex<HashMap<String, u32>>,
 }
 
 impl Attempts {
-    /// Before a request to create `path` leaves.
+    /// Records an attempt. Must be called before the request to create `path` is sent.
     pub(crate) fn begin(&self, path: &str) {
         *self.by_path.lock().entry(path.to_owned()).or_default() += 1;
     }
 
-    /// It is certain that the session owns no node at `path` any more: a lone try was refused, or the node was deleted.
+    /// Forgets `path` once the session certainly owns no node there: its only attempt was rejected, or the node was
+    /// deleted.
     pub(crate) fn forget(&self, path: &str) {
         self.by_path.lock().remove(path);
     }
 
-    /// A try was refused. What other tries did stays open.
+    /// Records that an attempt was rejected. If there were other attempts, their outcome remains unknown.
     pub(crate) fn refused(&self, path: &str) {
         let mut by_path = self.by_path.lock();
         if by_path.get(path) == Some(&1) {
@@ -142,12 +145,12 @@ impl Attempts {
         }
     }
 
-    /// Whether a node of this session at `path` must come from the only try there was.
+    /// Returns whether there was exactly one attempt, so that a node of this session at `path` must stem from it.
     pub(crate) fn was_only_one(&self, path: &str) -> bool {
         self.by_path.lock().get(path) == Some(&1)
     }
 
-    /// The session is over, and so are its nodes.
+    /// Forgets all attempts, because the session has ended and its nodes are deleted.
     pub(crate) fn clear(&self) {
         self.by_path.lock().clear();
     }
@@ -186,7 +189,7 @@ mod tests {
         drop(room.enter(0, deadline + Duration::from_secs(1)).await.unwrap());
     }
 
-    /// `+`: a try; `-`: it was refused; `x`: the node was deleted.
+    /// In a history, `+` is an attempt, `-` its rejection, and `x` the deletion of the node.
     #[test]
     fn only_a_lone_try_proves_anything() {
         for (history, proves) in

@@ -1,4 +1,5 @@
-//! What the ways into secured stores have in common: the file that describes them, passwords, TLS.
+//! TLS and authentication code shared by the ZooKeeper and etcd backends: reading the configuration file, credentials,
+//! and TLS connections.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -8,7 +9,8 @@ use tls::rustls::pki_types::ServerName;
 use tls::tokio_rustls::client::TlsStream;
 use tokio::net::TcpStream;
 
-/// Why a file about the way into a store cannot be used. Holds none of its values: they may be secrets.
+/// Why a store's TLS and authentication file cannot be used. The error contains none of the file's values, because they
+/// may be secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum BadConfig {
     #[error("cannot read `{}`", .path.display())]
@@ -34,7 +36,8 @@ pub(crate) fn read<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String
     parse(&bytes).map_err(|why| BadConfig::Wrong { path: path.to_owned(), why })
 }
 
-/// `server`: `host:port`. `authority`: the name that its certificate is for, if that is not the host.
+/// Opens a TLS connection to `server` (`host:port`). `authority` is the name expected in its certificate, if that
+/// differs from the host.
 pub(crate) async fn dial(tls: &ClientTls, server: &str, authority: Option<&str>) -> io::Result<TlsStream<TcpStream>> {
     let host = server.rsplit_once(':').map_or(server, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(authority.unwrap_or(host).to_owned()).map_err(io::Error::other)?;
@@ -43,7 +46,7 @@ pub(crate) async fn dial(tls: &ClientTls, server: &str, authority: Option<&str>)
     tls.connector().connect(name, socket).await
 }
 
-/// For fuzzing: what is wrong with the bytes as each kind of file.
+/// Parses `bytes` as each kind of configuration file and returns the error messages. For fuzzing.
 #[doc(hidden)]
 pub fn refusals(bytes: &[u8]) -> Vec<String> {
     let all = crate::zookeeper::config::refusals(bytes).into_iter().chain([crate::etcd::config::refusal(bytes)]);

@@ -7,28 +7,32 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// A session at one moment. If `generation` is not what it was, the ephemeral nodes of before are gone, whatever
-/// happened in between.
+/// The state of a session at one moment. If `generation` has changed, the ephemeral nodes of the earlier session are
+/// gone, whatever happened in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
     pub state: SessionState,
-    /// Grows with every session that replaces a lost one.
+    /// Increases each time a lost session is replaced.
     pub generation: u64,
-    /// How long the servers keep the ephemeral nodes without hearing of us, by their own account.
+    /// The session timeout granted by the servers: how long they keep the ephemeral nodes without contact with this
+    /// client.
     pub timeout: Duration,
 }
 
+/// Whether a session still owns its ephemeral nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionState {
-    /// Ephemeral nodes are ours.
+    /// The session owns its ephemeral nodes.
     Alive,
-    /// No contact at present; the nodes may or may not still be ours. Decide nothing new.
+    /// There is no contact with the servers, so the session may or may not still own its nodes. Users should make no
+    /// new decisions that depend on them.
     Suspended,
-    /// Over: others may already own what was ours. Also the state after the store is closed.
+    /// The session has ended, and other clients may already have taken over its nodes. This is also the state of a
+    /// closed store.
     Lost,
 }
 
-/// Follows a session. Only the latest state is kept: `generation` tells what was missed.
+/// Observes a session. Only the latest state is kept; a change of `generation` shows that a loss was missed.
 #[derive(Clone, Debug)]
 pub struct SessionWatch {
     shared: Arc<Mutex<Shared>>,
@@ -36,12 +40,13 @@ pub struct SessionWatch {
 }
 
 impl SessionWatch {
-    /// The session now.
+    /// Returns the current state of the session.
     pub fn current(&self) -> Session {
         self.shared.lock().session
     }
 
-    /// Waits until the session differs from what this watch last returned here (at first: from when it was made).
+    /// Waits until the session differs from the value that this method last returned, or initially from its state when
+    /// the watch was created.
     pub async fn changed(&mut self) -> Session {
         poll_fn(|cx| {
             let mut shared = self.shared.lock();
@@ -58,7 +63,7 @@ impl SessionWatch {
     }
 }
 
-/// The writing end.
+/// The publishing side of [`SessionWatch`].
 #[derive(Clone, Debug)]
 pub(crate) struct SessionCell {
     shared: Arc<Mutex<Shared>>,
@@ -71,7 +76,8 @@ struct Shared {
 }
 
 impl SessionCell {
-    /// Of a store in this process, which never loses sight of us; others set the timeout when they know it.
+    /// Creates a live session with an unlimited timeout, as suits an in-process store. Remote stores set the timeout
+    /// once they know it.
     pub(crate) fn new(generation: u64) -> SessionCell {
         let session = Session { state: SessionState::Alive, generation, timeout: Duration::MAX };
         SessionCell { shared: Arc::new(Mutex::new(Shared { session, wakers: Vec::new() })) }

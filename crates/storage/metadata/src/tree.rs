@@ -1,5 +1,5 @@
-//! The rules of the tree: what each operation checks, changes and announces. Every local store runs this one
-//! implementation over its own [`Space`].
+//! The rules of the tree: what each operation checks and changes, and which events it produces. Every local store runs
+//! this implementation over its own [`NodeStorage`].
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub(crate) enum Op {
     DeleteRecursive {
         path: String,
     },
-    /// The session is over: its nodes go.
+    /// Deletes the ephemeral nodes of a session that has ended.
     EndSession {
         session: u64,
     },
@@ -58,7 +58,7 @@ impl Op {
         Ok(Op::DeleteRecursive { path: path.into() })
     }
 
-    /// Roughly what it occupies while it waits.
+    /// Returns the approximate memory that the operation occupies while it is queued.
     pub(crate) fn bytes(&self) -> usize {
         const OVERHEAD: usize = 256;
         OVERHEAD
@@ -69,13 +69,13 @@ impl Op {
             }
     }
 
-    /// Whether it can make the store larger for good.
+    /// Returns whether the operation can permanently increase the size of the store.
     pub(crate) fn grows(&self) -> bool {
         matches!(self, Op::Put { .. } | Op::Create { .. })
     }
 }
 
-/// What an operation answers.
+/// The result of a successful operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
     Stat(Stat),
@@ -99,7 +99,7 @@ impl Reply {
     }
 }
 
-/// A node as kept.
+/// A node as it is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) version: i64,
@@ -126,33 +126,33 @@ impl Record {
     }
 }
 
-/// The root, which is there without being kept.
+/// Returns the root node, which always exists although it is not stored.
 pub(crate) fn root() -> Record {
     Record { version: 0, created_ms: 0, modified_ms: 0, owner: None, value: Bytes::new() }
 }
 
-/// Where nodes are kept. `E` is a failure of the space itself.
+/// Storage for the nodes of a tree. `Error` is a failure of the storage itself.
 pub(crate) trait Space {
     type Error;
     fn get(&self, path: &str) -> Result<Option<Record>, Self::Error>;
     fn exists(&self, path: &str) -> Result<bool, Self::Error>;
     fn has_children(&self, path: &str) -> Result<bool, Self::Error>;
-    /// Everything below `path`, without `path`, nearest first.
+    /// Returns all descendants of `path`, nearest first, without `path` itself.
     fn descendants(&self, path: &str) -> Result<Vec<String>, Self::Error>;
-    /// Nodes of one session.
+    /// Returns the paths of the ephemeral nodes of a session.
     fn ephemerals(&self, session: u64) -> Result<Vec<String>, Self::Error>;
     fn put(&mut self, path: &str, record: &Record) -> Result<(), Self::Error>;
     fn remove(&mut self, path: &str) -> Result<(), Self::Error>;
-    /// The next number below `parent`; each is returned once, whatever is deleted in between.
+    /// Takes the next sequence number of `parent`. No number is returned twice, whatever is deleted in between.
     fn next_number(&mut self, parent: &str) -> Result<u64, Self::Error>;
 }
 
 /// Why an operation did not happen.
 #[derive(Debug)]
 pub(crate) enum Fault<E> {
-    /// By the rules; nothing was changed.
+    /// The operation violates a rule of the tree. Nothing was changed.
     Refused(MetadataError),
-    /// The space failed and may be half changed: the caller throws the whole transaction away.
+    /// The storage failed and may be partially changed, so the caller must discard the whole transaction.
     Space(E),
 }
 
@@ -162,15 +162,15 @@ impl<E> From<E> for Fault<E> {
     }
 }
 
-/// The situation in which operations are applied.
+/// The time and the session in which operations are applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Now {
     pub(crate) ms: u64,
-    /// Sessions other than this one are over, or (in a shared tree) not the caller's.
+    /// The caller's current session. Any other session has ended or, in a shared tree, belongs to another client.
     pub(crate) session: u64,
 }
 
-/// Checks and performs one operation, and appends what watchers should hear.
+/// Checks and performs one operation, and appends its watch events to `events`.
 pub(crate) fn apply<S: Space>(
     space: &mut S,
     op: &Op,
@@ -232,7 +232,7 @@ fn create<S: Space>(
     events: &mut Vec<Event>,
 ) -> Result<Created, Fault<S::Error>> {
     let path = if mode.is_sequential() {
-        // A refused creation must not use up a number's parent: check before taking one.
+        // Check the parents first, so that a rejected creation does not consume a sequence number.
         let parent = parent_of(path).expect("a sequential path starts with `/` and is checked");
         check_parents(space, path)?;
         loop {
@@ -279,7 +279,7 @@ fn check_version<E>(path: &str, expected: Expected, found: Option<&Record>) -> R
     Err(Fault::Refused(MetadataError::BadVersion { path: path.into(), expected, found }))
 }
 
-/// An ephemeral node has no children; the missing ancestors that this finds are returned, nearest first.
+/// Checks that no ancestor of `path` is ephemeral, and returns the missing ancestors, nearest first.
 fn check_parents<S: Space>(space: &S, path: &str) -> Result<Vec<String>, Fault<S::Error>> {
     let mut missing = Vec::new();
     let mut at = path;
@@ -296,7 +296,7 @@ fn check_parents<S: Space>(space: &S, path: &str) -> Result<Vec<String>, Fault<S
     Ok(missing)
 }
 
-/// Adds a node that is known to be absent, its missing parents first.
+/// Adds a node that is known to be absent, after adding its missing parents.
 fn add<S: Space>(
     space: &mut S,
     path: &str,

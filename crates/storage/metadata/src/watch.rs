@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::path;
 
-/// How many events wait for a slow watcher before they are replaced by one [`Event::Resync`].
+/// Capacity of a watch's queue. On overflow, the queued events are replaced by one [`Event::Resync`].
 pub const WATCH_QUEUE_EVENTS: usize = 1024;
 
 /// One change of the tree.
@@ -29,13 +29,13 @@ pub enum Event {
     ChildrenChanged {
         path: Arc<str>,
     },
-    /// Events may have been lost (a slow watcher, a session that was lost and regained, a connection to ZooKeeper that was
-    /// lost, a watch on etcd that was away for too long): whatever was cached is suspect.
+    /// Events may have been lost, so cached data must be read again. This happens when a watcher is too slow, a session
+    /// is lost and replaced, a ZooKeeper connection is lost, or an etcd watch is disconnected for too long.
     Resync,
 }
 
 impl Event {
-    /// The node it is about; none for [`Event::Resync`], which is about all of them.
+    /// Returns the path of the changed node, or `None` for [`Event::Resync`], which concerns all nodes.
     pub fn path(&self) -> Option<&str> {
         match self {
             Event::Created { path }
@@ -47,20 +47,20 @@ impl Event {
     }
 }
 
-/// Where a watcher takes its events from. Dropping it ends the watch.
+/// The receiving end of a watch. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
     queue: Arc<Queue>,
 }
 
 impl Watch {
-    /// The next event; `None` once the store is closed and everything was taken. Nothing is lost when this future is
-    /// dropped.
+    /// Waits for the next event. Returns `None` once the store is closed and the queue is empty. No event is lost if
+    /// the future is dropped.
     pub async fn next(&mut self) -> Option<Event> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// As [`Watch::next`], for hand-written futures.
+    /// The polling form of [`Watch::next`], for hand-written futures.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Event>> {
         let mut state = self.queue.state.lock();
         if let Some(event) = state.events.pop_front() {
@@ -73,7 +73,7 @@ impl Watch {
         Poll::Pending
     }
 
-    /// An event that is there already.
+    /// Returns the next event if one is already queued.
     pub fn try_next(&mut self) -> Option<Event> {
         self.queue.state.lock().events.pop_front()
     }
@@ -81,7 +81,7 @@ impl Watch {
 
 #[derive(Debug)]
 struct Queue {
-    /// Events up to this revision were there before the watch.
+    /// Events up to and including this revision predate the watch and are not delivered.
     after: i64,
     state: Mutex<QueueState>,
 }
@@ -93,7 +93,7 @@ struct QueueState {
     closed: bool,
 }
 
-/// Every watch on one store, as its writer sees them.
+/// The publishing side of all watches on one store.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     state: Mutex<WatchersState>,
@@ -101,9 +101,9 @@ pub(crate) struct Watchers {
 
 #[derive(Debug, Default)]
 struct WatchersState {
-    /// By prefix: an event does not visit those that it is not for.
+    /// The queues by watched prefix, so that an event visits only the watches that cover it.
     queues: BTreeMap<String, Vec<Weak<Queue>>>,
-    /// So many more watches are made before those that were dropped are looked for.
+    /// Number of watches that can still be created before the next sweep for dropped ones.
     sweep_in: usize,
     closed: bool,
 }
@@ -113,7 +113,7 @@ impl Watchers {
         self.watch_after(prefix, i64::MIN)
     }
 
-    /// A watch that does not hear what is published late for a revision up to `after`.
+    /// Starts a watch that ignores events of revisions up to `after`, even if they are published later.
     pub(crate) fn watch_after(&self, prefix: &str, after: i64) -> Watch {
         let mut state = self.state.lock();
         let fresh = QueueState { closed: state.closed, ..QueueState::default() };
@@ -128,7 +128,7 @@ impl Watchers {
         self.publish_at(i64::MAX, events);
     }
 
-    /// Delivers what happened at a revision, to watches that are younger than it.
+    /// Delivers the events of a revision to the watches that were started before that revision.
     pub(crate) fn publish_at(&self, revision: i64, events: &[Event]) {
         let mut wakers = Vec::new();
         let mut all = self.state.lock();
@@ -149,7 +149,7 @@ impl Watchers {
             }
         }
         drop(all);
-        // Outside the locks: a waker may run anything.
+        // Wake outside the locks, because a waker may run arbitrary code.
         wakers.into_iter().for_each(Waker::wake);
     }
 
@@ -181,7 +181,7 @@ impl WatchersState {
 }
 
 impl QueueState {
-    /// Returns who is to be woken.
+    /// Queues an event and returns the waker that the caller must wake.
     fn push(&mut self, event: &Event) -> Option<Waker> {
         if self.events.len() >= WATCH_QUEUE_EVENTS || *event == Event::Resync {
             self.events.clear();

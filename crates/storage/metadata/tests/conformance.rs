@@ -1,4 +1,4 @@
-//! Every rule of the trait against every store.
+//! Runs the conformance suite against every local store.
 
 use std::path::Path;
 use std::sync::Arc;

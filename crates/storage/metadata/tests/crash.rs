@@ -1,5 +1,5 @@
-//! The embedded store on a disk that keeps only what was synced: cut at every operation of a history, started again, and
-//! compared with a tree in memory that was given the same writes.
+//! Crash tests of the embedded store, on a simulated disk that keeps only synced data. The disk is cut off at every
+//! operation of a history, and the restarted store is compared with an in-memory tree that received the same writes.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are tests, too")]
 
@@ -15,7 +15,7 @@ use metadata::{
 
 use crate::common::{block_on, clock, now};
 
-/// What the history does, in this order.
+/// One operation of the test history.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Put(&'static str, usize),
@@ -46,7 +46,7 @@ const HISTORY: &[Step] = &[
     Step::Number,
 ];
 
-/// Path → value and version; without ephemeral nodes, which no restart keeps.
+/// Maps each path to its value and version. Ephemeral nodes are left out, because no restart keeps them.
 type Dump = BTreeMap<String, (Bytes, i64)>;
 
 async fn dump(store: &dyn MetadataStore) -> Dump {
@@ -67,16 +67,16 @@ fn open(disk: &SimDisk) -> Result<EmbeddedStore, OpenError> {
     EmbeddedStore::open(Arc::new(disk.clone()), Path::new("data/metadata"), clock(), Mode::Inline)
 }
 
-/// What a run knew when it ended.
+/// The states that a restart may find after a run.
 struct Known {
-    /// With everything that was acknowledged.
+    /// The tree with every acknowledged write.
     acknowledged: Dump,
-    /// With the one write that was under way, too.
+    /// The tree that also has the write that was in progress.
     possible: Dump,
     numbers: Vec<String>,
 }
 
-/// Plays the history until the disk fails, against the model.
+/// Applies the history to the store and the model until the disk fails.
 fn play(disk: &SimDisk, history: &[Step]) -> Known {
     let model = MemoryStore::new();
     let mut known = Known { acknowledged: now(dump(&model)), possible: now(dump(&model)), numbers: Vec::new() };
@@ -117,12 +117,12 @@ async fn perform(step: Step, store: &dyn MetadataStore) -> Result<Option<String>
         Step::Ephemeral(path) => store.create(path, "here".into(), CreateMode::Ephemeral).await.map(|_| None),
         Step::Delete(path) => store.delete(path, Expected::Any).await.map(|()| None),
         Step::DeleteRecursive(path) => store.delete_recursive(path).await.map(|()| None),
-        // The model's session is of no interest: dumps leave ephemeral nodes out.
+        // The model's session does not matter, because dumps leave out ephemeral nodes.
         Step::ExpireSession | Step::Reopen => Ok(None),
     }
 }
 
-/// Whether what a restart finds is what was promised.
+/// Restarts the store and checks that its durability guarantees held.
 fn check(disk: &SimDisk, known: &Known) -> Result<(), String> {
     let store = open(disk).map_err(|error| error.to_string())?;
     let found = now(dump(&store));
@@ -259,7 +259,7 @@ fn a_commit_costs_one_sync() {
     assert_eq!(syncs(&disk) - before, 50, "a refusal needs no commit");
 }
 
-/// Many threads, each counting up in a node of its own, until the disk dies.
+/// Several threads each keep writing their own node until the disk fails.
 #[test]
 fn what_the_commit_thread_acknowledged_survives() {
     for cut in [25, 40, 77, 130, 200, 333] {

@@ -1,4 +1,4 @@
-//! The embedded store's file with other bytes in it: nobody is ever given them, and nothing is missing that nobody knows of.
+//! Corruption tests of the embedded store's file: corrupt bytes are never returned, and no data loss goes undetected.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are tests, too")]
 
@@ -29,7 +29,7 @@ fn content(disk: &SimDisk) -> Vec<u8> {
     content
 }
 
-/// Where these bytes were written last.
+/// Returns the offset of the last occurrence of `bytes`.
 fn find(content: &[u8], bytes: &[u8]) -> usize {
     content.windows(bytes.len()).rposition(|window| window == bytes).unwrap()
 }
@@ -41,24 +41,24 @@ fn change(disk: &SimDisk, at: usize, by: u8) {
     file.write_all_at(&[byte[0] ^ by], at as u64).unwrap();
 }
 
-/// Remembers the newest number.
+/// Returns a witness that stores the latest commit count in `recorded`.
 fn witness(told: &Arc<AtomicU64>) -> Witness {
     let told = told.clone();
     Witness { own_node: "/own", tell: Box::new(move |commits| told.store(commits, Ordering::Relaxed)) }
 }
 
-/// What a store has acknowledged.
+/// The writes and the commit count that a store has acknowledged.
 #[derive(Default)]
 struct Promises {
     nodes: BTreeMap<String, Bytes>,
     told: Arc<AtomicU64>,
 }
 
-/// What became of a store that was found with other bytes in it.
+/// The result of opening a store whose file may be corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Fate {
     Refused,
-    /// It is an earlier state, and says so.
+    /// The store opened at an earlier state, which its commit count reveals.
     Older,
     Whole,
 }
@@ -119,7 +119,7 @@ fn a_changed_byte_is_never_served_and_never_hides_what_is_missing() {
         let mut fates = BTreeMap::new();
         for seed in 0..rounds {
             let mut rng = SmallRng::seed_from_u64(seed);
-            // Most of the file is no longer of interest.
+            // Most of the file holds no live data, so aim some of the changes at live values.
             let at = if rng.random_bool(0.3) {
                 let value = promises.nodes.values().nth(rng.random_range(0..promises.nodes.len())).unwrap();
                 find(&whole, value) + rng.random_range(0..value.len())
@@ -155,21 +155,22 @@ fn a_store_without_its_newest_commit_knows_that_it_is_an_older_one() {
 fn what_rots_while_the_store_is_open_stops_it() {
     let disk = SimDisk::new(0);
     let store = open(&disk).unwrap();
-    // More than the database keeps in memory, which is what came first.
+    // Write more than fits in the database's cache, which keeps the pages that were written first.
     for number in 0..12u8 {
         now(store.put(&format!("/n/{number}"), vec![number; 1 << 20].into(), Expected::Any)).unwrap();
     }
     change(&disk, find(&content(&disk), &[10; 5000]), 1);
     let error = now(store.get("/n/10")).map(drop).unwrap_err();
-    assert!(matches!(&error, MetadataError::Io(_)) && error.to_string().contains("damaged at offset"), "{error}");
+    assert!(matches!(&error, MetadataError::Io(_)) && error.to_string().contains("corrupt at offset"), "{error}");
     let reason = now(store.stopped());
-    assert!(reason.contains("damaged at offset"), "{reason}");
+    assert!(reason.contains("corrupt at offset"), "{reason}");
     drop(store);
     let error = open(&disk).err().unwrap();
     assert!(matches!(error, OpenError::Damaged { .. }), "{error}");
 }
 
-/// A witness notes in the store how far it is itself. If it were told of that, too, each would answer the other for ever.
+/// A witness records its own progress in the store. If that write were reported to it too, the two would trigger each
+/// other forever.
 #[test]
 fn a_witness_is_told_of_every_commit_but_its_own() {
     let disk = SimDisk::new(0);
@@ -186,5 +187,5 @@ fn a_witness_is_told_of_every_commit_but_its_own() {
     assert_eq!((told(), store.commits().unwrap()), (2, 2));
     drop(store);
     let store = open(&disk).unwrap();
-    assert_eq!(store.commits().unwrap(), 2, "that the ephemeral node goes is no news");
+    assert_eq!(store.commits().unwrap(), 2, "removing the ephemeral node is not counted as a commit");
 }

@@ -1,4 +1,4 @@
-//! The embedded store's file: what is refused, what is kept, what a commit thread saves.
+//! Tests of the embedded store's file: rejected files, format compatibility, group commit and copies.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are tests, too")]
 
@@ -26,7 +26,7 @@ fn open(folder: &Path, mode: Mode) -> Result<EmbeddedStore, OpenError> {
     EmbeddedStore::open(disk(folder), Path::new("metadata"), clock(), mode)
 }
 
-/// What another process finds after `kill -9` of the one that has the folder open.
+/// Returns a copy of the directory as another process would find it after `kill -9` of the process that has it open.
 fn killed(folder: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir_in(folder.parent().unwrap()).unwrap();
     fs::create_dir(copy.path().join("metadata")).unwrap();
@@ -89,7 +89,7 @@ fn the_beginnings_of_a_store_are_cleaned_up() {
     assert_eq!(names.collect::<Vec<_>>(), ["metadata.db"]);
 }
 
-/// The file that the first version of this format left when it was killed.
+/// Returns the golden file of a format, as the first version with that format left it after `kill -9`.
 fn golden(format: u8) -> Vec<u8> {
     let mut file = Vec::new();
     let golden = fs::read(format!("tests/golden/format-{format}/metadata.db.gz")).unwrap();
@@ -98,7 +98,7 @@ fn golden(format: u8) -> Vec<u8> {
     file
 }
 
-/// They open for ever.
+/// Files of every past format must remain readable.
 #[test]
 fn the_golden_files_open() {
     for (format, commits) in [(1, 0), (2, 4)] {
@@ -144,7 +144,7 @@ fn a_crash_while_the_format_changes_loses_nothing() {
     }
 }
 
-/// How the golden files were made.
+/// Runs the history that produced the golden files, and rewrites the newest one if `WRITE_GOLDEN` is set.
 #[test]
 fn the_golden_history_still_runs() {
     let folder = tempfile::tempdir().unwrap();
@@ -155,7 +155,7 @@ fn the_golden_history_still_runs() {
     now(store.put("/ledgers/LAYOUT", "layout 1".into(), Expected::Version(0))).unwrap();
     now(store.create("/bookies/b1", Bytes::new(), CreateMode::Ephemeral)).unwrap();
     now(store.create("/ids/ID-", Bytes::new(), CreateMode::PersistentSequential)).unwrap();
-    // As kill -9 leaves it: not closed.
+    // Read the file while the store is still open, as `kill -9` would leave it.
     let file = fs::read(folder.join("metadata/metadata.db")).unwrap();
     if std::env::var_os("WRITE_GOLDEN").is_some() {
         fs::create_dir_all("tests/golden/format-2").unwrap();
@@ -217,7 +217,7 @@ fn close_commits_what_is_queued_and_ends_everything() {
     assert!(block_on(open(folder.path(), Mode::Threaded).unwrap().exists("/a")).unwrap());
 }
 
-/// Lets the threads beside a test end, also when it fails.
+/// Signals a test's background threads to stop when dropped, including when the test fails.
 struct Stop<'a>(&'a AtomicBool);
 
 impl Drop for Stop<'_> {

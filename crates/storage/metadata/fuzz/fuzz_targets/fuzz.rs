@@ -1,4 +1,5 @@
-//! Any text as an address or a file of credentials: no panic, and an address reads the same when it is written and read again.
+//! Parses arbitrary text as an address and as a credentials file. Parsing must not panic, and a parsed address must
+//! survive a round trip through `Display`.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

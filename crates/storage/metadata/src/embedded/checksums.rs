@@ -1,24 +1,26 @@
-//! What each block of the file should hold: what rots on the disk is noticed when it is read again.
+//! In-memory checksums of the blocks of the store's file, which detect on-disk corruption (bit rot) when a block is
+//! read again.
 
 use std::io;
 
 use disk::{BLOCK, DiskFile};
 
-/// A checksum of each block of the file from `begin` on, as it was last written or, before that, found. Four bytes of memory a block.
+/// A CRC32C of each block of the file from offset `begin` on, as last written or, until then, as found when the file
+/// was opened. This costs four bytes of memory per block.
 ///
-/// Offsets are counted from `begin`, in bytes.
+/// Offsets are in bytes, relative to `begin`.
 #[derive(Debug)]
 pub(super) struct Checksums {
     blocks: Vec<u32>,
-    /// The first block, the only one that is written in parts.
+    /// Content of the first block, which is the only one that is written partially.
     first: Box<[u8; BLOCK]>,
 }
 
-/// Read at once, in bytes.
+/// Size of one read while checksumming the file, in bytes.
 const STRETCH: usize = 128 << 10;
 
 impl Checksums {
-    /// Of what the file holds now.
+    /// Computes the checksums of the file's current content.
     pub(super) fn of(file: &dyn DiskFile, begin: u64) -> io::Result<Checksums> {
         let mut checksums = Checksums { blocks: Vec::new(), first: Box::new([0; BLOCK]) };
         let mut stretch = vec![0; STRETCH];
@@ -37,12 +39,12 @@ impl Checksums {
         }
     }
 
-    /// The file has another length now; what is new in it is zero.
+    /// Adjusts to a new file length. Added blocks are expected to hold zeros.
     pub(super) fn resize(&mut self, len: u64) {
         self.blocks.resize((len / BLOCK as u64) as usize, crc32c::crc32c(&[0; BLOCK]));
     }
 
-    /// To be told before `bytes` are written.
+    /// Updates the checksums for a write. Must be called before `bytes` are written.
     pub(super) fn expect(&mut self, offset: u64, bytes: &[u8]) {
         let end = offset as usize + bytes.len();
         if end <= BLOCK {
@@ -57,7 +59,7 @@ impl Checksums {
         }
     }
 
-    /// The offset of the first block among those just read that is not as it should be. Parts of blocks are not looked at.
+    /// Returns the offset of the first block in `bytes` whose checksum does not match. Partial blocks are not checked.
     pub(super) fn find_damage(&self, offset: u64, bytes: &[u8]) -> Option<u64> {
         if !offset.is_multiple_of(BLOCK as u64) {
             return None;
@@ -68,7 +70,7 @@ impl Checksums {
         Some(offset + (damaged * BLOCK) as u64)
     }
 
-    /// Of the whole file: no change of a single byte leaves it the same. Never all zero.
+    /// Returns a checksum of the whole file. It changes with any single-byte change and is never all zeros.
     pub(super) fn sum(&self) -> [u8; 8] {
         let all = self.blocks.iter().fold(0, |sum, block| crc32c::crc32c_append(sum, &block.to_be_bytes()));
         (1 << 32 | u64::from(all)).to_be_bytes()

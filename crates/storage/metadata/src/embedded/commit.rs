@@ -1,4 +1,5 @@
-//! How writes become durable: what is queued is applied in one transaction, committed with one sync, then answered.
+//! Group commit of the embedded store: queued writes are applied in one transaction, committed with one fsync, and then
+//! acknowledged.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,30 +17,31 @@ use crate::tree::{self, Fault, Now, Op, Reply};
 use crate::watch::Watchers;
 use crate::{Clock, Event, MetadataError, Session, SessionState};
 
-/// Bytes of writes that may wait for the commit thread; whoever brings more waits for room.
+/// Maximum bytes of writes queued for the commit thread. Further writers wait for capacity.
 pub(super) const QUEUE_BYTES: usize = 4 << 20;
-/// Growing writes are refused when less is left on the disk (on top of what the batch may need).
+/// Writes that add data are rejected when less disk space is free than this plus what the batch may need.
 const FULL_BELOW_BYTES: u64 = 8 << 20;
-/// Deletions, which is how room is made, go on until this much is left.
+/// Deletions free space, so they are accepted until only this much disk space is free.
 const DELETIONS_BELOW_BYTES: u64 = 1 << 20;
-/// A transaction rewrites the pages on the way to what it changes.
+/// Disk space budgeted per write, because a transaction rewrites the B-tree pages on the path to each changed key.
 const PAGES_PER_WRITE_BYTES: u64 = 64 << 10;
 
 type Answer = Result<Reply, MetadataError>;
 
-/// What callers, readers and the commit thread share.
+/// The database and commit state shared by writers, readers and the commit thread.
 pub(super) struct Core {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) clock: Clock,
-    /// Gone once the store is closed.
+    /// `None` once the store is closed.
     pub(super) database: RwLock<Option<Database>>,
     pub(super) session: SessionCell,
     pub(super) watchers: Watchers,
-    /// Told of each commit before those who wait for it.
+    /// Notified of each commit before the commit's writers are acknowledged.
     pub(super) witness: OnceLock<Witness>,
-    /// Set once, when a commit fails: what the disk holds is then unknown until it is opened anew.
+    /// The reason why the store stopped, set once when a commit fails. The content of the disk is then unknown until
+    /// the store is opened again.
     pub(super) stopped: OnceLock<Arc<str>>,
-    /// Held by whoever commits.
+    /// Held for the duration of a commit.
     pub(super) committing: Mutex<()>,
     commits: AtomicU64,
     writes: AtomicU64,
@@ -72,22 +74,23 @@ impl Core {
         }
     }
 
-    /// From now on neither writes nor reads: a read could show a state that a restart takes back.
+    /// Rejects all further writes and reads. Reads must fail too, because they could return a state that a restart
+    /// would roll back.
     pub(super) fn stop(&self, reason: &str) {
         if self.stopped.set(reason.into()).is_ok() {
-            tracing::error!(reason, "metadata store stops: its disk failed");
+            tracing::error!(reason, "metadata store stopped after a disk failure");
             self.end();
         }
     }
 
-    /// Tells everyone that nothing more will come.
+    /// Marks the session as lost and ends all watches.
     pub(super) fn end(&self) {
         let session = self.session.get();
         self.session.set(Session { state: SessionState::Lost, ..session });
         self.watchers.close();
     }
 
-    /// Removes the ephemeral nodes of processes before this one.
+    /// Removes the ephemeral nodes left by earlier processes.
     pub(super) fn remove_orphans(&self) -> Result<(), StorageError> {
         let guard = self.database.read();
         let Some(database) = &*guard else { return Ok(()) };
@@ -105,14 +108,14 @@ impl Core {
         if owners.is_empty() { transaction.abort() } else { transaction.commit().map_err(space::of_commit) }
     }
 
-    /// Performs operations in their order, together or (if the disk fails) not at all, and announces them. One answer
-    /// each.
+    /// Applies the operations in order in one transaction, and publishes their watch events. If the disk fails, the
+    /// transaction applies entirely or not at all. Returns one result per operation.
     pub(super) fn commit(&self, ops: &[Op]) -> Vec<Answer> {
         let _committing = self.committing.lock();
         if let Err(error) = self.check_running() {
             return refuse(ops, &error);
         }
-        // The database asserts what it reads back; whatever it found, nobody may take it for a commit.
+        // The database panics if it reads back invalid data. Such a panic must never be taken for a successful commit.
         catch_unwind(AssertUnwindSafe(|| self.try_commit(ops))).unwrap_or_else(|panic| {
             let reason = format!("the database panicked: {}", file::panic_text(&*panic));
             self.stop(&reason);
@@ -146,7 +149,8 @@ impl Core {
         let transaction = match applied {
             Ok(transaction) => transaction,
             Err(error) => {
-                // Never committed, so it has not happened; but the database does not go on after a failure.
+                // The transaction was never committed, so it had no effect, but the database is unusable after a
+                // failure.
                 let error = space::into_io(error);
                 self.stop(&error.to_string());
                 return refuse(ops, &MetadataError::Io(Arc::new(error)));
@@ -178,7 +182,7 @@ impl Core {
     }
 }
 
-/// What one transaction amounts to.
+/// The accumulated results and events of one transaction.
 struct Batch {
     answers: Vec<Answer>,
     events: Vec<Event>,
@@ -205,7 +209,7 @@ impl Batch {
         };
         if answer.is_ok() {
             self.bytes = needed;
-            // Told twice that it is over, a session ends once.
+            // A repeated `EndSession` for the same session ends it only once.
             if matches!(op, Op::EndSession { session } if *session == self.session) {
                 self.session += 1;
             }
@@ -219,7 +223,8 @@ fn refuse(ops: &[Op], error: &MetadataError) -> Vec<Answer> {
     ops.iter().map(|_| Err(error.clone())).collect()
 }
 
-/// A refusal may rest on a write of the same transaction, so it is no longer true; but nothing was written for it.
+/// Returns the error for an operation whose commit failed. A rejection may have depended on an earlier write of the
+/// same transaction, so it is no longer valid, but the rejected operation certainly wrote nothing.
 fn after_failed_commit(answer: &Answer, reason: &Arc<str>) -> MetadataError {
     match answer {
         Ok(_) => MetadataError::OutcomeUnknown { reason: reason.clone() },
@@ -227,7 +232,7 @@ fn after_failed_commit(answer: &Answer, reason: &Arc<str>) -> MetadataError {
     }
 }
 
-/// Writes on their way to the commit thread.
+/// Bounded queue of writes for the commit thread.
 pub(super) struct Queue {
     state: Mutex<QueueState>,
     filled: Condvar,
@@ -251,7 +256,7 @@ impl Queue {
         Queue { state: Mutex::default(), filled: Condvar::new(), room: Arc::new(Semaphore::new(QUEUE_BYTES)) }
     }
 
-    /// Waits for room, then for the commit.
+    /// Waits for queue capacity, then for the commit of the operation.
     pub(super) async fn submit(&self, op: Op) -> Answer {
         let bytes = op.bytes().min(QUEUE_BYTES) as u32;
         let room = self.room.clone().acquire_many_owned(bytes).await.map_err(|_| MetadataError::Closed)?;
@@ -269,20 +274,20 @@ impl Queue {
             .unwrap_or_else(|_| Err(MetadataError::OutcomeUnknown { reason: "the commit thread ended".into() }))
     }
 
-    /// Takes no more; what waits is still committed.
+    /// Rejects further writes. Writes that are already queued are still committed.
     pub(super) fn close(&self) {
         self.room.close();
         self.state.lock().closed = true;
         self.filled.notify_one();
     }
 
-    /// The commit thread: until the queue is closed and empty.
+    /// Main loop of the commit thread. Returns when the queue is closed and empty.
     pub(super) fn run(&self, core: &Core) {
         while let Some(batch) = self.take() {
             let (ops, answers): (Vec<Op>, Vec<_>) =
                 batch.into_iter().map(|waiting| (waiting.op, (waiting.answer, waiting._room))).unzip();
             for ((sender, room), answer) in answers.into_iter().zip(core.commit(&ops)) {
-                // Who dropped the future does not want to know.
+                // Sending fails only if the caller dropped its future and no longer needs the result.
                 let _ = sender.send(answer);
                 drop(room);
             }

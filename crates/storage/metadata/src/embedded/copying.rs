@@ -1,4 +1,4 @@
-//! The store at one instant, written to another disk while the store goes on.
+//! Point-in-time copies of the embedded store, written to another disk while the store keeps running.
 
 use std::io;
 use std::path::Path;
@@ -10,12 +10,13 @@ use redb::{Database, Durability, ReadTransaction, StorageError};
 use super::{EmbeddedStore, OpenError, file, space};
 use crate::MetadataError;
 
-/// The store at one instant; see [`EmbeddedStore::copy`]. While it is there, the store's file keeps what it refers to.
+/// A point-in-time snapshot of the store; see [`EmbeddedStore::copy`]. While it exists, the store's file retains the
+/// pages that the snapshot refers to.
 pub struct StoreCopy {
     snapshot: ReadTransaction,
 }
 
-/// Why a copy could not be written. What there is of it is of no use.
+/// Why a copy could not be written. A partial copy is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
     #[error("cannot begin a copy of the metadata store")]
@@ -31,8 +32,8 @@ impl From<StorageError> for CopyError {
 }
 
 impl EmbeddedStore {
-    /// Takes the state at this instant: every write that was ever answered, and none that is still on its way. `beside` runs at the same
-    /// instant, that is, before the next commit. Waits for the commit that is on its way.
+    /// Waits for the commit in progress and takes a snapshot, which contains every acknowledged write and no write that
+    /// is still queued. `while_paused` runs at the same instant, that is, before the next commit.
     ///
     /// # Errors
     /// [`MetadataError::Closed`], [`MetadataError::Stopped`], [`MetadataError::Io`].
@@ -47,8 +48,9 @@ impl EmbeddedStore {
 }
 
 impl StoreCopy {
-    /// Writes a store with this content into folder `dir` of a disk, which must not have one. On return it is durable, but for the name of
-    /// its folder. `on_bytes` is told what was copied since the last time, and can end it with an error.
+    /// Writes the snapshot as a new store into directory `dir` of `disk`, which must not contain a store yet. On return
+    /// the store is durable, except for the directory entry of `dir` itself. `on_bytes` receives the number of bytes
+    /// copied since its last call, and can abort the copy by returning an error.
     ///
     /// # Errors
     /// See [`CopyError`].

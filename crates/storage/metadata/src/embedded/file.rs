@@ -1,4 +1,4 @@
-//! The store's one file: a block that says what it is, then the database, reached through the disk seam.
+//! The file of the embedded store: a header block followed by the redb database, accessed through the `Disk` interface.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,32 +12,37 @@ use redb::{Database, DatabaseError, StorageBackend};
 use super::checksums::Checksums;
 use super::{OpenError, quiet, space, sync_points};
 
-/// Name of the file in its folder.
+/// Name of the store's file in its directory.
 pub const FILE: &str = "metadata.db";
-/// Where a store grows up: it gets its name only once it is whole.
+/// Temporary name of a store that is being created. The file is renamed once it is complete.
 const NEWBORN: &str = "metadata.db.new";
 
 const MAGIC: &[u8; 8] = b"HULSEMD\n";
-/// 1: redb file format 3 behind one block; tables as in `space`, without a count of commits.
-/// 2: with that count, and with the end mark.
+/// Version of the file format.
+///
+/// - 1: redb file format 3 after one header block, with the tables described in `tables` but no commit count.
+/// - 2: adds the commit count and the close marker.
 const FORMAT: u32 = 2;
 const FORMAT_AT: u64 = 8;
-/// Offset, in the first block, of 8 bytes that hold [`Checksums::sum`] while the store is closed in order, and 0 while it is open.
+/// Offset of the close marker in the header block. Its 8 bytes hold [`Checksums::sum`] after a clean shutdown, and 0
+/// while the store is open.
 const END_MARK_AT: u64 = 16;
 const OPEN: [u8; 8] = [0; 8];
 /// Bytes of database pages kept in memory, for reading and for the transaction being written.
 const CACHE_BYTES: usize = 6 << 20;
 
-/// Leaves word for the next process that this one ended in order, and what it left.
+/// Writes the close marker, which shows the next process that the store was closed cleanly and gives the checksum of
+/// the file.
 pub(super) struct EndMark {
     file: Arc<dyn DiskFile>,
     checksums: Arc<RwLock<Checksums>>,
-    /// Something could not be written: what can be read is not what is durable.
+    /// Set if a write or fsync failed, in which case reads may return data that is not durable.
     failed: Arc<AtomicBool>,
 }
 
 impl EndMark {
-    /// To be called when the database is closed. Not synced: without it the next start checks the store page by page.
+    /// Writes the marker; call it after the database is closed. There is no fsync: if the marker is lost, the next
+    /// start checks the store page by page.
     pub(super) fn leave(&self) {
         if !self.failed.load(Ordering::Relaxed)
             && let Err(error) = self.file.write_all_at(&self.checksums.read().sum(), END_MARK_AT)
@@ -47,7 +52,7 @@ impl EndMark {
     }
 }
 
-/// Opens the store's database in folder `dir`, or creates it there.
+/// Opens the store's database in directory `dir`, or creates it there.
 pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, EndMark), OpenError> {
     let path = dir.join(FILE);
     let shown = disk.full_path(&path);
@@ -55,11 +60,11 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, EndMark), O
         let path = shown.clone();
         move |source| OpenError::Io { doing, path, source }
     };
-    create_dir(disk, dir).map_err(io("create the folder of"))?;
-    let names = disk.list(dir).map_err(io("list the folder of"))?;
+    create_dir(disk, dir).map_err(io("create the directory of"))?;
+    let names = disk.list(dir).map_err(io("list the directory of"))?;
     if names.iter().any(|name| name == NEWBORN) {
-        // A process died while it created the store: nobody was ever told that it exists.
-        disk.remove(&dir.join(NEWBORN)).map_err(io("remove the unfinished beginnings of"))?;
+        // A process crashed while creating the store, before any write was acknowledged.
+        disk.remove(&dir.join(NEWBORN)).map_err(io("remove the unfinished temporary file of"))?;
     }
     if !names.iter().any(|name| name == FILE) {
         return create(disk, dir, &path, &shown);
@@ -71,34 +76,37 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, EndMark), O
     let backend = Backend::new(file, checksums);
     if !is_as_left {
         match header.end_mark {
-            OPEN => tracing::info!("metadata store was not closed in order: checking it"),
-            _ => tracing::warn!(file = %shown.display(), "metadata store is not as it was left: checking it"),
+            OPEN => tracing::info!("metadata store was not closed cleanly: checking it"),
+            _ => tracing::warn!(file = %shown.display(), "metadata store changed since it was closed (checksum mismatch): checking it"),
         }
-        write_again(&*backend.file).map_err(io("write again"))?;
+        write_again(&*backend.file).map_err(io("rewrite"))?;
         let head = backend.read(0, DATABASE_HEAD_BYTES).map_err(io("read"))?;
         let Some(flags) = flags_for_a_check(&head) else {
             return Err(OpenError::Damaged {
                 path: shown,
-                reason: "its database does not begin as it always does".into(),
+                reason: "its database header is invalid".into(),
             });
         };
-        backend.write(FLAGS_AT as u64, &[flags]).map_err(io("write again"))?;
+        backend.write(FLAGS_AT as u64, &[flags]).map_err(io("rewrite"))?;
     }
     backend.file.write_all_at(&OPEN, END_MARK_AT).map_err(io("mark as open"))?;
     if header.format < FORMAT {
-        // What is new in this format is absent in the older one, and read as such.
+        // The older format merely lacks what this format adds, so updating the version number is enough.
         backend.file.write_all_at(&FORMAT.to_be_bytes(), FORMAT_AT).map_err(io("write the new format of"))?;
     }
-    // Whoever created it may have died before its name was durable.
-    disk.sync_dir(dir, sync_points::APPEAR).map_err(io("sync the folder of"))?;
+    // The process that created the file may have crashed before the directory entry was durable.
+    disk.sync_dir(dir, sync_points::APPEAR).map_err(io("fsync the directory of"))?;
     match database(backend.clone(), &shown) {
         Err(damaged @ OpenError::Damaged { .. }) => database_before_it_was_trimmed(backend, &shown).ok_or(damaged),
         result => result,
     }
 }
 
-/// A commit that frees much makes the file shorter. If that commit is damaged, the one before it is still whole, but the database wants
-/// the space that it knew. A file that has lost its end is another thing, and stays refused.
+/// Tries to open the database at the commit before the file was truncated.
+///
+/// A commit that frees many pages truncates the file. If that commit is corrupt, the previous one is still intact, but
+/// the database needs the file to have its earlier length. A file shorter than its header states has lost data, and is
+/// still rejected.
 fn database_before_it_was_trimmed(backend: Backend, path: &Path) -> Option<(Database, EndMark)> {
     let len = backend.len().ok()?;
     if stated_len(&backend.read(0, REGIONS_AT + 8).ok()?) > len {
@@ -107,14 +115,17 @@ fn database_before_it_was_trimmed(backend: Backend, path: &Path) -> Option<(Data
     backend.set_len(2 * len).ok()?;
     let opened = database(backend.clone(), path).ok();
     if opened.is_none() {
-        // It is refused, as it was found.
+        // The store is rejected, so restore the length that the file had.
         backend.set_len(len).ok()?;
     }
     opened
 }
 
-/// After a failed sync, Linux goes on showing what it could not write, and no later sync writes it. The process before this one may
-/// have met that and died: what is read here becomes durable only by being written again, before anything is built upon it.
+/// Rewrites the whole file with its own content.
+///
+/// After a failed fsync, Linux keeps serving the unwritten pages from the page cache, and no later fsync writes them.
+/// The previous process may have died in that state, so the data must be written again before any new commit depends on
+/// it.
 fn write_again(file: &dyn DiskFile) -> io::Result<()> {
     let mut buf = vec![0; 1 << 20];
     let mut offset = 0;
@@ -145,20 +156,20 @@ fn create(disk: &dyn Disk, dir: &Path, path: &Path, shown: &Path) -> Result<(Dat
     space::create_tables(&database).map_err(|error| io(space::into_io(error)))?;
     creating.store(false, Ordering::Relaxed);
 
-    // Everything in the file is synced by now, so whoever sees the name sees a whole store.
+    // The whole file is synced by now, so a file with the final name is always a complete store.
     disk.rename(&newborn, path).map_err(io)?;
     disk.sync_dir(dir, sync_points::APPEAR).map_err(io)?;
     Ok((database, end_mark))
 }
 
-/// Creates the folder durably: a commit in a folder that a power cut removes would be a broken promise. An existing folder
-/// is synced too, because a process that created it may have died before it did so.
+/// Creates the directory durably; otherwise a power loss could remove it together with acknowledged commits. An
+/// existing directory is synced too, because the process that created it may have crashed before its fsync.
 fn create_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.create_dir(dir)?;
     dir.ancestors().skip(1).try_for_each(|parent| disk.sync_dir(parent, sync_points::FOLDER))
 }
 
-/// What the first block says.
+/// The fields of the header block.
 struct Header {
     format: u32,
     end_mark: [u8; 8],
@@ -179,21 +190,21 @@ fn check_header(file: &dyn DiskFile, path: &Path) -> Result<Header, OpenError> {
     }
 }
 
-/// Beginning of the database that is its own header.
+/// Number of bytes at the start of redb's own header that are validated here.
 const DATABASE_HEAD_BYTES: usize = 24;
 const DATABASE_MAGIC: &[u8; 9] = b"redb\x1a\x0a\xa9\x0d\x0a";
-/// Offset of its flags.
+/// Offset of the flags byte in redb's header.
 const FLAGS_AT: usize = 9;
 const IS_TO_BE_CHECKED: u8 = 2;
 const NEEDS_NO_CHECK: u8 = 4;
-/// Offset of the sizes of its pages and regions, which are the same in every store and have no checksum.
+/// Offset of the page and region sizes in redb's header. They are the same in every store and have no checksum.
 const SIZES_AT: usize = 12;
 const SIZES: [u32; 3] = [4096, 130, 1 << 20];
 
-/// Offset of the numbers of whole regions, and of pages in the one behind them.
+/// Offset, in redb's header, of the number of full regions and the number of pages in the trailing region.
 const REGIONS_AT: usize = 24;
 
-/// How long the database is, as its head says.
+/// Returns the length of the database in bytes according to redb's header.
 fn stated_len(head: &[u8]) -> u64 {
     let number = |at: usize| u64::from(u32::from_le_bytes(std::array::from_fn(|i| head[at + i])));
     let [page_bytes, header_pages, region_pages] = SIZES.map(u64::from);
@@ -202,9 +213,11 @@ fn stated_len(head: &[u8]) -> u64 {
     page_bytes * (1 + regions * (header_pages + region_pages) + last)
 }
 
-/// The flags with which the database checks every page when it is opened; `None` if this is not the head of one.
+/// Returns the header flags that make redb verify every page when it opens, or `None` if `head` is not a valid redb
+/// header.
 ///
-/// After a crash it does so by itself, except where its last commit was one of two phases, as when it was created or closed.
+/// After a crash redb verifies the pages by itself, unless its last commit was two-phase, as when it was created or
+/// closed.
 fn flags_for_a_check(head: &[u8]) -> Option<u8> {
     let sizes = SIZES.map(u32::to_le_bytes);
     let is_sound = head.starts_with(DATABASE_MAGIC) && head[SIZES_AT..] == *sizes.as_flattened();
@@ -220,7 +233,8 @@ fn database(backend: Backend, path: &Path) -> Result<(Database, EndMark), OpenEr
         builder.set_cache_size(CACHE_BYTES).create_with_file_format_v3(true);
         builder.create_with_backend(backend)
     };
-    // The database asserts what it reads. That is no fault of the program, so nobody is shown where in it that happened.
+    // redb panics on invalid data. That is not a bug in this program, so the panic message and location are not
+    // printed.
     match quiet::catch(open) {
         Ok(Ok(database)) => Ok((database, end_mark)),
         Ok(Err(DatabaseError::Storage(redb::StorageError::Io(source))))
@@ -229,10 +243,10 @@ fn database(backend: Backend, path: &Path) -> Result<(Database, EndMark), OpenEr
             Err(OpenError::Io { doing: "open", path: path.to_owned(), source })
         }
         Ok(Err(DatabaseError::Storage(redb::StorageError::Corrupted(_)))) => {
-            Err(damaged("what lies in it does not match its checksums".into()))
+            Err(damaged("its content does not match its checksums".into()))
         }
         Ok(Err(error)) => Err(damaged(error.to_string())),
-        Err(panic) => Err(damaged(format!("it contradicts itself: {}", panic_text(&*panic)))),
+        Err(panic) => Err(damaged(format!("its content is inconsistent: {}", panic_text(&*panic)))),
     }
 }
 
@@ -246,7 +260,7 @@ pub(super) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 struct Backend {
     file: Arc<dyn DiskFile>,
     checksums: Arc<RwLock<Checksums>>,
-    /// Until the store has its name, its syncs are another sync point.
+    /// Set until the file has its final name. During that time, fsyncs use the sync point `CREATE`.
     creating: Arc<AtomicBool>,
     failed: Arc<AtomicBool>,
 }
@@ -281,7 +295,7 @@ impl StorageBackend for Backend {
         if let Some(damaged) = self.checksums.read().find_damage(offset, &bytes) {
             let offset = HEADER_BYTES + damaged;
             let reason =
-                format!("metadata file is damaged at offset {offset}: the disk does not return what it was given");
+                format!("metadata file is corrupt at offset {offset}: the data read differs from the data written");
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         Ok(bytes)
@@ -292,8 +306,8 @@ impl StorageBackend for Backend {
         self.checksums.write().resize(len);
         self.note(self.file.set_len(HEADER_BYTES + len))?;
         if grows && !self.creating.load(Ordering::Relaxed) {
-            // The next header states the new length. Should it become durable before the length does, the database
-            // would find itself cut off and refuse to open.
+            // The next header states the new length. If that header became durable before the length did, the database
+            // would appear truncated and refuse to open.
             self.note(self.file.sync(sync_points::GROW))?;
         }
         Ok(())
@@ -310,7 +324,7 @@ impl StorageBackend for Backend {
     }
 }
 
-/// For messages.
+/// Returns the full path of the store's file, for messages.
 pub(super) fn path_in(disk: &dyn Disk, dir: &Path) -> PathBuf {
     disk.full_path(&dir.join(FILE))
 }

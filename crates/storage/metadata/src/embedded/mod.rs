@@ -1,18 +1,24 @@
-//! The durable store of one process: a tree in one file.
+//! The embedded metadata store: a durable tree in one file, used by a single process.
 //!
-//! `file` opens and creates the file, `checksums` knows what should be in it, `space` lays the tree out in tables, `commit` makes
-//! writes durable, `copying` writes the state of one instant to another disk. Reads are served from snapshots on the calling thread and
-//! never wait for a commit.
+//! `file` opens and creates the file, `checksums` verifies its blocks, `tables` maps the tree to database tables,
+//! `commit` makes writes durable, and `copying` writes a point-in-time copy to another disk. Reads are served from
+//! snapshots on the calling thread and never wait for a commit.
 //!
-//! The database is redb, with one-phase commits: a commit is one sync, and after a crash the newest root whose checksums
-//! hold is the state. Every byte is verified when a store is opened: against the end mark, a checksum of the whole file, if it was
-//! closed in order; otherwise page by page by the database. Processor time without optimisation: 2 ms, with 100 000 nodes 20 ms; after
-//! `kill -9` 4 ms with 5 000 nodes and 160 ms with 100 000. A lone write takes 0.2 ms, a read 3 µs.
+//! The database is redb with one-phase commits: a commit is one fsync, and after a crash the newest root with valid
+//! checksums is the current state. Every byte is verified when a store is opened. After a clean shutdown the file is
+//! compared with the close marker, a checksum of the whole file; otherwise the database checks it page by page. In an
+//! unoptimised build, opening takes 2 ms of CPU time (20 ms with 100 000 nodes); after `kill -9` it takes 4 ms with 5
+//! 000 nodes and 160 ms with 100 000. A single write takes 0.2 ms and a read 3 µs.
 //!
-//! **Invariants.** The file has its name only when it is whole. A store that has a [`Witness`] answers a write when the witness knows
-//! of it. Nothing refers to bytes beyond a length that is not yet
-//! durable. After a failed commit no call succeeds. What is absent on purpose: retrying a failed sync (the kernel may have
-//! dropped what it could not write), and a lock on the folder (`disk::RealDisk` holds one).
+//! # Invariants
+//!
+//! - The file gets its final name only when it is complete.
+//! - A store that has a [`Witness`] acknowledges a write only after the witness has been notified of it.
+//! - Nothing refers to bytes beyond the durable length of the file.
+//! - After a failed commit no call succeeds.
+//!
+//! Two things are deliberately absent: retrying a failed fsync (the kernel may have dropped the pages that it could not
+//! write), and a lock on the directory (`disk::RealDisk` holds one).
 
 mod checksums;
 mod commit;
@@ -43,50 +49,51 @@ use crate::{
     Clock, CreateMode, Created, Expected, MetadataError, MetadataStore, Node, SessionWatch, Stat, Watch, path,
 };
 
-/// Where this store syncs.
+/// The named points at which the embedded store calls fsync.
 pub mod sync_points {
     use disk::SyncPoint;
 
-    /// The folder of the store, in its parents.
+    /// Syncs the ancestors of the store's directory, so that the directory itself is durable.
     pub const FOLDER: SyncPoint = SyncPoint("metadata-folder");
-    /// The content of a new store, before it gets its name.
+    /// Syncs the content of a new store before the file gets its final name.
     pub const CREATE: SyncPoint = SyncPoint("metadata-create");
-    /// The name of a new store.
+    /// Syncs the directory entry of a new store.
     pub const APPEAR: SyncPoint = SyncPoint("metadata-appear");
-    /// A longer file, before anything refers to its new end.
+    /// Syncs a larger file length before anything refers to the added bytes.
     pub const GROW: SyncPoint = SyncPoint("metadata-grow");
-    /// A commit; the one that callers wait for.
+    /// Syncs a commit. This is the fsync that writers wait for.
     pub const COMMIT: SyncPoint = SyncPoint("metadata-commit");
 
-    /// All of them. Leaving out any one can lose what was acknowledged.
+    /// All sync points of the store. Omitting any one of them can lose acknowledged writes.
     pub const ALL: [SyncPoint; 5] = [FOLDER, CREATE, APPEAR, GROW, COMMIT];
 }
 
-/// Who performs commits.
+/// Selects the thread that performs commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// A commit thread; what waits is committed together.
+    /// A dedicated thread commits all queued writes together (group commit).
     Threaded,
-    /// The calling thread, within the call: no thread and no runtime, for the simulator.
+    /// The calling thread commits within the call. This needs no thread or runtime, and is meant for the simulator.
     Inline,
 }
 
-/// Counts since the store was opened.
+/// Counters since the store was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
     pub commits: u64,
-    /// Operations that those commits made durable.
+    /// Number of operations that the commits made durable.
     pub writes: u64,
 }
 
-/// Remembers, outside of the store, how far it was. A file whose newest commit is damaged, or an older copy of it, is a sound
-/// store: only somebody else can know that there was more.
+/// Records the store's commit count outside the store, so that a rollback can be detected. A file whose newest commit
+/// is corrupt, or an older copy of the file, is a valid store in itself: only an external record shows that commits are
+/// missing.
 pub struct Witness {
-    /// The node in which the caller notes how far the witness itself is. Of a write to it alone the witness is not told: each of the
-    /// two would go on answering the other.
+    /// The node in which the caller records the witness's own progress. A commit that writes only this node is not
+    /// reported to the witness, because the two would otherwise trigger each other forever.
     pub own_node: &'static str,
-    /// Makes durable how many commits there were. Blocks until then; the callers of the commit are answered afterwards. What fails
-    /// here takes nothing back: an earlier number remains true.
+    /// Durably records the commit count and blocks until that is done; the commit's writers are acknowledged
+    /// afterwards. A failure here does not undo the commit, and the count recorded earlier remains valid.
     pub tell: Box<dyn Fn(u64) + Send + Sync>,
 }
 
@@ -96,13 +103,13 @@ impl Witness {
     }
 }
 
-/// Why the store cannot be opened. Nothing of what it holds was deleted.
+/// Why the store cannot be opened. None of its data was deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("cannot {doing} metadata store `{path}`: {source}")]
     Io { doing: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "`{path}` is not a metadata store, or its beginning is damaged: restore it from a copy, or choose another data folder"
+        "`{path}` is not a metadata store, or its header is corrupt: restore it from a backup, or choose another data directory"
     )]
     Foreign { path: PathBuf },
     #[error(
@@ -110,7 +117,7 @@ pub enum OpenError {
          start the newer version that wrote it"
     )]
     Newer { path: PathBuf, found: u32, supported: u32 },
-    #[error("metadata store `{path}` is damaged ({reason}): restore it and the log from copies of the same time")]
+    #[error("metadata store `{path}` is corrupt ({reason}): restore it and the log from the same backup")]
     Damaged { path: PathBuf, reason: String },
     #[error("cannot start the metadata commit thread: {0}")]
     Thread(#[source] io::Error),
@@ -119,20 +126,21 @@ pub enum OpenError {
 /// One durable tree in one file, for one process. There is one session, which lasts as long as the store is open;
 /// ephemeral nodes of an earlier process are gone when [`EmbeddedStore::open`] returns.
 ///
-/// After a failed commit the store *stops*: the writes concerned are answered [`MetadataError::OutcomeUnknown`], all
-/// later calls [`MetadataError::Stopped`], and the session is lost, until the store is opened anew. A disk that runs full is
-/// noticed before: growing writes are refused with [`MetadataError::Full`] while a few MiB are left.
+/// After a failed commit the store *stops* until it is opened again: the writes of that commit fail with
+/// [`MetadataError::OutcomeUnknown`], all later calls fail with [`MetadataError::Stopped`], and the session is lost. A
+/// disk that is filling up is detected earlier: writes that add data fail with [`MetadataError::Full`] while a few MiB
+/// are still free.
 pub struct EmbeddedStore {
     core: Arc<Core>,
     end_mark: EndMark,
-    /// None in inline mode.
+    /// Queue of the commit thread. `None` in inline mode.
     queue: Option<Arc<Queue>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl EmbeddedStore {
-    /// Opens the store in folder `dir` of `disk`, or creates both. The caller sees to it that no other process has it
-    /// open.
+    /// Opens the store in directory `dir` of `disk`, creating both if necessary. The caller must ensure that no other
+    /// process has the store open.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, clock: Clock, mode: Mode) -> Result<EmbeddedStore, OpenError> {
         let (database, end_mark) = file::open(&*disk, dir)?;
         let path = file::path_in(&*disk, dir);
@@ -157,14 +165,14 @@ impl EmbeddedStore {
             queue.close();
         }
         if let Some(thread) = self.thread.lock().take() {
-            // A panic of the thread has been answered and reported by `Core::commit`.
+            // `Committer::commit` has already logged a panic of the thread and failed the affected writes.
             let _ = thread.join();
         }
         let result = self.core.check_running();
         let database = self.core.database.write().take();
         let Some(database) = database else { return result };
         self.core.end();
-        // A database that failed before may assert so once more; it has nothing left to lose.
+        // A database that has already failed may panic again when dropped; no more data can be lost by that.
         let closed = catch_unwind(AssertUnwindSafe(|| drop(database)));
         if result.is_ok() && closed.is_ok() {
             self.end_mark.leave();
@@ -172,27 +180,28 @@ impl EmbeddedStore {
         result
     }
 
-    /// Ends the session and starts a new one at once, as a test or a simulation wants it.
+    /// Ends the session and immediately starts a new one. For tests and simulations.
     pub async fn expire_session(&self) -> Result<(), MetadataError> {
         let session = self.core.session.get().generation;
         self.submit(Op::EndSession { session }).await.map(drop)
     }
 
-    /// How many commits there were of which a witness was told, in the whole life of the store.
-    ///
-    /// # Errors
-    /// [`MetadataError::Io`], [`MetadataError::Stopped`] and [`MetadataError::Closed`].
+    /// Returns the number of commits reported to a witness over the whole life of the store.
     pub fn commits(&self) -> Result<u64, MetadataError> {
         self.read_database(space::commits)
     }
 
-    /// From now on this witness is told of each commit. A second one is not taken.
+    /// Registers the witness that is notified of each later commit.
+    ///
+    /// # Panics
+    /// Panics if the store already has a witness.
     pub fn tell(&self, witness: Witness) {
         let is_first = self.core.witness.set(witness).is_ok();
         assert!(is_first, "a store has one witness");
     }
 
-    /// Waits until the store has stopped, which it does when its disk fails, and says why. A store that is closed does not stop.
+    /// Waits until the store stops because of a disk failure, and returns the reason. Closing the store does not end
+    /// the wait.
     pub async fn stopped(&self) -> Arc<str> {
         let mut session = self.core.session.watch();
         loop {
@@ -223,7 +232,7 @@ impl EmbeddedStore {
         let guard = self.core.database.read();
         let database = guard.as_ref().ok_or(MetadataError::Closed)?;
         read(database).map_err(|error| {
-            // The database does not go on after a failure, not even of a read.
+            // The database is unusable after any failure, even that of a read.
             let error = space::into_io(error);
             self.core.stop(&error.to_string());
             MetadataError::Io(Arc::new(error))
@@ -233,7 +242,7 @@ impl EmbeddedStore {
 
 impl Drop for EmbeddedStore {
     fn drop(&mut self) {
-        // A failure has been logged when it happened.
+        // Any failure was logged when it happened.
         let _ = self.close();
     }
 }
@@ -282,7 +291,7 @@ impl MetadataStore for EmbeddedStore {
     }
 
     async fn close(&self) {
-        // A failure has been logged when it happened, and nobody is left to whom it makes a difference.
+        // Any failure was logged when it happened, and no caller is left that could act on it.
         let _ = EmbeddedStore::close(self);
     }
 }

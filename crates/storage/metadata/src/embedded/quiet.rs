@@ -1,4 +1,4 @@
-//! Panics that are an answer.
+//! Catches expected panics without printing them.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe, catch_unwind};
@@ -11,7 +11,7 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// As [`catch_unwind`], and the process's panic hook does not hear of a panic on this thread.
+/// Works like [`catch_unwind`], but does not call the process's panic hook for a panic inside `work`.
 pub(super) fn catch<T>(work: impl FnOnce() -> T) -> thread::Result<T> {
     HOOK.call_once(|| {
         let others = panic::take_hook();

@@ -1,10 +1,10 @@
-//! The tree in the database's tables.
+//! Maps the metadata tree to redb tables.
 //!
-//! - `nodes`: key of the path (`path::key`) → version, created, modified, owner (8 bytes each, big-endian; owner 0 =
-//!   persistent), then the value
-//! - `ephemerals`: path → owner; the nodes that do not outlive their session
-//! - `numbers`: path of a parent → its next sequence number; stays when the parent goes, so that no number comes back;
-//!   and, under the empty path, how many commits a witness was told of
+//! - `nodes`: key of the path (`path::key`) → version, creation time, modification time and owner (8 bytes each,
+//!   big-endian; owner 0 means persistent), followed by the value.
+//! - `ephemerals`: path → owning session, for the nodes that are deleted with their session.
+//! - `numbers`: path of a parent → its next sequence number. The row outlives the parent, so that no number is reused.
+//!   The empty path holds the number of commits reported to a witness.
 
 use std::io;
 
@@ -22,7 +22,7 @@ const NODES: Nodes = TableDefinition::new("nodes");
 const EPHEMERALS: TableDefinition<'static, &'static str, u64> = TableDefinition::new("ephemerals");
 const NUMBERS: TableDefinition<'static, &'static str, u64> = TableDefinition::new("numbers");
 
-/// Key in `numbers`: no node has this path.
+/// Key of the commit count in `numbers`. No node has this path.
 const COMMITS: &str = "";
 
 const RECORD_HEADER_BYTES: usize = 32;
@@ -33,7 +33,7 @@ pub(super) fn create_tables(database: &Database) -> Result<(), StorageError> {
     transaction.commit().map_err(of_commit)
 }
 
-/// Copies what the tables hold into empty ones, in the order of the keys. `on_bytes` is told how much it was since the last time.
+/// Copies all tables into empty ones in key order. `on_bytes` receives the number of bytes copied since its last call.
 pub(super) fn copy(
     from: &ReadTransaction,
     to: &WriteTransaction,
@@ -41,7 +41,7 @@ pub(super) fn copy(
 ) -> Result<(), StorageError> {
     let known = [NODES.name(), EPHEMERALS.name(), NUMBERS.name()];
     if let Some(other) = from.list_tables()?.find(|table| !known.contains(&table.name())) {
-        return Err(StorageError::Corrupted(format!("table `{}` is none that copies have", other.name())));
+        return Err(StorageError::Corrupted(format!("cannot copy unknown table `{}`", other.name())));
     }
     let mut to = TableSpace::open(to)?;
     for row in from.open_table(NODES).map_err(of_table)?.iter()? {
@@ -60,21 +60,21 @@ pub(super) fn copy(
     Ok(())
 }
 
-/// Sessions that own nodes.
+/// Returns the sessions that own ephemeral nodes.
 pub(super) fn owners(space: &TableSpace<'_>) -> Result<Vec<u64>, StorageError> {
     let owners: Result<std::collections::BTreeSet<u64>, StorageError> =
         space.ephemerals.iter()?.map(|entry| entry.map(|(_, owner)| owner.value())).collect();
     Ok(owners?.into_iter().collect())
 }
 
-/// How many commits a witness was told of.
+/// Returns the number of commits reported to a witness.
 pub(super) fn commits(database: &Database) -> Result<u64, StorageError> {
     let transaction = database.begin_read().map_err(of_transaction)?;
     let numbers = transaction.open_table(NUMBERS).map_err(of_table)?;
     Ok(numbers.get(COMMITS)?.map_or(0, |commits| commits.value()))
 }
 
-/// One snapshot.
+/// A read-only snapshot of the `nodes` table.
 pub(super) struct Snapshot {
     nodes: ReadOnlyTable<&'static [u8], &'static [u8]>,
 }
@@ -93,7 +93,7 @@ impl Snapshot {
         exists(&self.nodes, path)
     }
 
-    /// Names of the children.
+    /// Returns the names of the children of `path`.
     pub(super) fn children(&self, path: &str) -> Result<Vec<String>, StorageError> {
         let skip = if path == "/" { 1 } else { path.len() + 1 };
         let mut paths = below(&self.nodes, path, 1)?;
@@ -102,7 +102,7 @@ impl Snapshot {
     }
 }
 
-/// The tables of a transaction being written.
+/// The tables of an open write transaction.
 pub(super) struct TableSpace<'txn> {
     nodes: Table<'txn, &'static [u8], &'static [u8]>,
     ephemerals: Table<'txn, &'static str, u64>,
@@ -118,7 +118,7 @@ impl<'txn> TableSpace<'txn> {
         })
     }
 
-    /// Counts this transaction among those that a witness is told of; the number of them.
+    /// Adds this transaction to the commits reported to a witness, and returns the new count.
     pub(super) fn count_commit(&mut self) -> Result<u64, StorageError> {
         let commits = self.numbers.get(COMMITS)?.map_or(0, |commits| commits.value()) + 1;
         self.numbers.insert(COMMITS, commits)?;
@@ -210,7 +210,7 @@ fn below(
     for entry in nodes.range(&*first..&*end)? {
         let (key, _) = entry?;
         let path = path::of_key(key.value());
-        paths.push(path.ok_or_else(|| StorageError::Corrupted(format!("metadata key below `{path:?}`")))?.to_owned());
+        paths.push(path.ok_or_else(|| StorageError::Corrupted(format!("invalid metadata key below `{path:?}`")))?.to_owned());
     }
     Ok(paths)
 }

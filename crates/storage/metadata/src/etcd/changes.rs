@@ -1,4 +1,4 @@
-//! The watch: every change of the store, in order of revision, also across broken connections.
+//! The etcd watch, which delivers every change in revision order and resumes after a broken connection.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::wire::proto::{Event as Change, WatchResponse};
 use crate::remote::Backoff;
 use crate::{Event, parent_of};
 
-/// The task that lives as long as the store. `next` is the first revision to hear of.
+/// Background task that runs the watch for the lifetime of the store. `next` is the first revision to receive.
 pub(super) async fn follow(keeper: Arc<Keeper>, mut next: i64) {
     let mut backoff = Backoff::new();
     loop {
@@ -22,19 +22,19 @@ pub(super) async fn follow(keeper: Arc<Keeper>, mut next: i64) {
                     backoff = Backoff::new();
                 }
             }
-            Err(error) => tracing::debug!(%error, "no watch on etcd"),
+            Err(error) => tracing::debug!(%error, "cannot start the etcd watch"),
         }
         backoff.wait().await;
     }
 }
 
-/// Publishes until the stream ends, and moves `next` past what was published.
+/// Publishes events until the stream ends, and advances `next` past the last published revision.
 async fn take(keeper: &Keeper, mut changes: Streaming<WatchResponse>, next: &mut i64) {
     while let Ok(Some(response)) = changes.message().await {
         let now = response.header.map_or(0, |header| header.revision);
         if response.canceled {
             if response.compact_revision > 0 {
-                // What lies before is forgotten, and with it the changes that we missed.
+                // etcd has compacted the earlier revisions, including changes that this watch missed.
                 *next = response.compact_revision.max(*next);
                 keeper.watchers.publish(&[Event::Resync]);
             }
@@ -49,7 +49,7 @@ async fn take(keeper: &Keeper, mut changes: Streaming<WatchResponse>, next: &mut
             *next = revision + 1;
             rest = later;
         }
-        // Nothing to tell: a sign that all up to here has been told.
+        // A response without events is a progress notification: all changes up to its revision have been delivered.
         if response.events.is_empty() && !response.created {
             *next = (*next).max(now + 1);
         }
@@ -60,14 +60,15 @@ fn revision(change: &Change) -> i64 {
     change.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// The changes of one transaction. etcd tells removals by name; children go before their parents here.
+/// Converts the changes of one transaction to events. etcd lists deletions in key order, so they are reversed to put
+/// children before their parents.
 fn translate(changes: &[Change]) -> Vec<Event> {
     let (removals, writes): (Vec<&Change>, Vec<&Change>) =
         changes.iter().partition(|change| change.r#type() == Type::Delete);
     let mut events = Vec::new();
     for change in removals.into_iter().rev().chain(writes) {
         let Some(kv) = &change.kv else { continue };
-        // Other programs' keys may be anything; they are none of our nodes.
+        // Other programs may use arbitrary bytes as keys. Such keys are not nodes of this store.
         let Ok(path) = std::str::from_utf8(&kv.key) else { continue };
         let event = match change.r#type() {
             Type::Put if kv.version == 1 => Event::Created { path: path.into() },

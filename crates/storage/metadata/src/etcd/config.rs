@@ -1,4 +1,4 @@
-//! How a secured etcd is reached: the small YAML file that the original reads for it, with `user` and `password` besides.
+//! TLS and authentication settings for etcd: the YAML file that Pulsar reads, extended with `user` and `password`.
 
 use std::path::PathBuf;
 
@@ -8,16 +8,16 @@ use crate::secured::Login;
 
 #[derive(Debug, Default)]
 pub(super) struct Config {
-    /// The addresses have to be `https://`.
+    /// Whether `useTls` is set, which requires `https://` endpoints.
     pub(super) wants_tls: bool,
     pub(super) tls: ClientSettings,
-    /// The name that servers' certificates are for. `None`: the host that is dialled.
+    /// The name expected in server certificates. `None` means the host name of the endpoint.
     pub(super) authority: Option<String>,
     pub(super) login: Option<Login>,
 }
 
 impl Config {
-    /// One value a line is all that the original's file has.
+    /// Parses the file. Only one `name: value` pair per line is supported, which is all that Pulsar's file uses.
     pub(super) fn parse(bytes: &[u8]) -> Result<Config, String> {
         let mut config = Config::default();
         let (mut certificates, mut key, mut user, mut password) = (None, None, None, None);
@@ -44,16 +44,16 @@ impl Config {
                 "authority" => config.authority = value,
                 "user" => user = value,
                 "password" => password = value,
-                // Which library of Java does it.
+                // Selects Java's TLS library, which is irrelevant here.
                 "tlsProvider" => {}
                 _ => return Err(wrong()),
             }
         }
         if certificates.is_some() != key.is_some() {
-            return Err("it names only one of tlsCertificateFilePath and tlsKeyFilePath: they go together".into());
+            return Err("it sets only one of tlsCertificateFilePath and tlsKeyFilePath: set both or neither".into());
         }
         if user.is_some() != password.is_some() {
-            return Err("it names only one of user and password: they go together".into());
+            return Err("it sets only one of user and password: set both or neither".into());
         }
         config.tls.identity = certificates.zip(key).map(|(certificates, key)| Identity { certificates, key });
         config.login = user.zip(password).map(|(user, password)| Login { user, password });
@@ -65,7 +65,8 @@ pub(crate) fn refusal(bytes: &[u8]) -> Option<String> {
     Config::parse(bytes).err()
 }
 
-/// What stands behind the colon, without its quotes and its comment. `None`: it might be misread.
+/// Parses the YAML scalar after the colon, removing quotes and a trailing comment. Returns `None` for syntax that this
+/// parser might misread.
 fn scalar(text: &str) -> Option<String> {
     let mut chars = text.trim().chars();
     let Some(quote @ ('"' | '\'')) = chars.next() else {

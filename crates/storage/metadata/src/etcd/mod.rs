@@ -1,23 +1,23 @@
-//! The store on etcd, 3.4 or newer, in the layout of Pulsar's own metadata store.
+//! The etcd backend (etcd 3.4 or newer), with the key layout of Pulsar's metadata store.
 //!
-//! | here | in etcd |
+//! | `MetadataStore` | etcd |
 //! |---|---|
-//! | a path | the key with the same bytes; no chroot |
+//! | path | the key with the same bytes; there is no chroot |
 //! | version | the key's version - 1 |
-//! | an ephemeral node | a key under the session's lease |
-//! | the next number below a parent | the version of the parent's key, which is touched to take one |
-//! | created and modified times | not kept: always 0, as in the original |
+//! | ephemeral node | a key attached to the session's lease |
+//! | next sequence number of a parent | the version of the parent's key, which is rewritten to take a number |
+//! | creation and modification times | not stored: always 0, as in Pulsar |
 //!
-//! `wire` holds the calls (`secured`: over TLS), `session` the lease, `changes` the watch, `requests` what a call of the store means in
-//! transactions.
+//! `wire` has the gRPC calls and `tls_connector` their TLS transport, `session` keeps the lease alive, `changes` runs
+//! the watch, and `requests` translates store operations to etcd transactions.
 //!
-//! **What differs from the original on etcd.** Missing parents are written, as empty keys, in the transaction that adds
-//! their child: it does so on ZooKeeper only, and is not disturbed by them, since it finds children by prefix. An ephemeral
-//! node stays ephemeral when it is written again. Numbers are ten digits long, as on ZooKeeper. Parents that the original
-//! never wrote are absent here, too, while their children are listed.
+//! **Differences from Pulsar on etcd.** Missing parents are written as empty keys in the transaction that adds their
+//! child. Pulsar does that only on ZooKeeper, but the keys do not disturb it, because it finds children by prefix. An
+//! ephemeral node stays ephemeral when it is overwritten. Sequence numbers have ten digits, as on ZooKeeper. A parent
+//! that Pulsar never wrote is reported as absent here too, although its children are listed.
 //!
-//! **Writes.** As on ZooKeeper: when an answer is lost, what names the state that it expects is sent again and only
-//! success proves anything.
+//! **Writes.** As on ZooKeeper, a conditional write whose response is lost is sent again, and only a successful retry
+//! settles the outcome.
 
 mod changes;
 pub(crate) mod config;
@@ -40,7 +40,7 @@ use crate::{
     SessionWatch, Stat, Watch, path,
 };
 
-/// A session on etcd, replaced by a new one when it is lost.
+/// A store backed by an etcd session (a lease), which is replaced when it is lost.
 pub(crate) struct EtcdStore {
     keeper: Arc<Keeper>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -48,7 +48,7 @@ pub(crate) struct EtcdStore {
 }
 
 impl EtcdStore {
-    /// `endpoints` are `http://host:port` each, or `https://host:port`.
+    /// Connects to `endpoints`, each of which is `http://host:port` or `https://host:port`.
     pub(crate) async fn connect(endpoints: &[String], options: &ConnectOptions) -> Result<EtcdStore, ConnectError> {
         let (keeper, revision) = Keeper::connect(endpoints, options).await?;
         let keeper = Arc::new(keeper);
@@ -81,7 +81,7 @@ impl MetadataStore for EtcdStore {
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Result<Stat, MetadataError> {
         path::check_writable(path)?;
-        // The server's own limit is told by the server.
+        // The server enforces and reports its own limit.
         path::check_size(path, &value, MAX_VALUE_BYTES)?;
         Request::begin(&self.keeper, value.len()).await?.put(path, &value, expected).await
     }

@@ -1,4 +1,4 @@
-//! What one call of the store means as transactions of etcd, and what their answers mean.
+//! Translates store operations to etcd transactions and interprets the responses.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,45 +15,45 @@ use super::wire::proto::{Compare, KeyValue, RangeRequest, RangeResponse, Request
 use super::wire::{self, Failure, inner, key, nested, seen, when};
 use crate::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
 
-/// Before something is sent again.
+/// Delay before a request is sent again.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-/// Longest wait for the answer to something that can be repeated, perhaps by another server.
+/// Timeout of one attempt of a repeatable request. The next attempt may reach another server.
 const TRY_WITHIN: Duration = Duration::from_secs(5);
-/// Keys that are listed at once.
+/// Number of keys per page of a listing.
 const PAGE_KEYS: i64 = 1000;
 /// etcd's default for the largest request (`--max-request-bytes`).
 const DEFAULT_MAX_REQUEST_BYTES: usize = 1_572_864;
 
-/// One call, with its deadline.
+/// One store operation with its deadline.
 pub(super) struct Request<'a> {
     keeper: &'a Keeper,
     deadline: Instant,
     _room: SemaphorePermit<'a>,
 }
 
-/// Why a request was not done.
+/// Why an etcd request failed.
 enum Fault {
-    /// Nothing happened.
+    /// etcd rejected the request, which had no effect.
     Refused(Status),
-    /// No answer came; it may have happened.
+    /// No response arrived, so the request may have taken effect.
     Unanswered(Arc<str>),
-    /// It never left.
+    /// The request was never sent.
     NotSent(Arc<str>),
-    /// There is nothing to say to etcd about it.
+    /// The final error is already known, so nothing more is sent to etcd.
     Failed(MetadataError),
 }
 
 /// Whether a write may be sent again when its answer is lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Again {
-    /// It names what it expects, so that success proves that it happened, and once.
+    /// The write is conditional, so a successful retry proves that it took effect exactly once.
     Expecting,
-    /// The second could act on what others did in between.
+    /// A retry could overwrite what other clients wrote in between.
     Never,
 }
 
 impl<'a> Request<'a> {
-    /// Waits for room for a value of `bytes`.
+    /// Starts an operation, waiting for in-flight capacity for a value of `bytes` bytes.
     pub(super) async fn begin(keeper: &'a Keeper, bytes: usize) -> Result<Request<'a>, MetadataError> {
         let deadline = Instant::now() + keeper.operation_timeout;
         Ok(Request { keeper, deadline, _room: keeper.room.enter(bytes, deadline).await? })
@@ -74,7 +74,7 @@ impl<'a> Request<'a> {
         Ok(answer.count > 0 || path == "/")
     }
 
-    /// In pages, of one revision; what lies below a child is passed over.
+    /// Lists the children in pages that all read the same revision, skipping the descendants of each child.
     pub(super) async fn children(self, path: &str) -> Result<Vec<String>, MetadataError> {
         self.keeper.lease()?;
         let (start, range_end) = wire::below(path);
@@ -89,7 +89,7 @@ impl<'a> Request<'a> {
         };
         loop {
             let answer = match self.read(&request).await {
-                // The revision was compacted under our hands.
+                // The revision was compacted during the listing, so start again.
                 Err(Fault::Refused(status)) if status.code() == Code::OutOfRange && request.revision > 0 => {
                     names.clear();
                     request = RangeRequest { key: start.clone(), revision: 0, ..request };
@@ -112,7 +112,7 @@ impl<'a> Request<'a> {
         self.keeper.lease()?;
         let failed = |fault| of_write(path, value, fault);
         match expected {
-            // In one transaction the value would travel twice.
+            // A single transaction for both cases would carry the value twice.
             Expected::Any => loop {
                 if let Ok(stat) =
                     self.overwrite(path, value, wire::is_there(path), Again::Never).await.map_err(failed)?
@@ -120,14 +120,14 @@ impl<'a> Request<'a> {
                     return Ok(stat);
                 }
                 match self.add(path, value, 0).await.map_err(failed)? {
-                    // Somebody was faster.
+                    // Another client created the node in between.
                     Err(error) if error.is_bad_version() => {}
                     result => return result,
                 }
             },
             Expected::Absent => self.add(path, value, 0).await.map_err(failed)?,
             Expected::Version(version) => {
-                // No node has a negative version, in etcd's count none below 1.
+                // No node has a negative version (below 1 in etcd's numbering), so -1 never matches.
                 let is_expected = wire::version_is(path, if version < 0 { -1 } else { version.saturating_add(1) });
                 let written = self.overwrite(path, value, is_expected, Again::Expecting).await.map_err(failed)?;
                 written.map_err(|found| MetadataError::BadVersion { path: path.into(), expected, found })
@@ -135,7 +135,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Another value for a node as expected; otherwise the version that was found.
+    /// Overwrites the node if `is_expected` holds, and otherwise returns the version that was found.
     async fn overwrite(
         &self,
         path: &str,
@@ -167,7 +167,8 @@ impl<'a> Request<'a> {
         Ok(Created { path: path.into(), stat })
     }
 
-    /// A number is taken for good before the node is added: whatever happens then, nobody gets it again.
+    /// Creates a sequential node. The number is consumed before the node is added, so it is not reused even if the
+    /// addition fails.
     async fn create_numbered(&self, prefix: &str, value: &Bytes, lease: i64) -> Result<Created, MetadataError> {
         let parent = match prefix.strip_suffix('/') {
             Some("") => "/",
@@ -181,7 +182,7 @@ impl<'a> Request<'a> {
             let answer = self.write(Again::Never, &txn).await.map_err(|fault| of_write(&path, value, fault))?;
             match added(&path, inner(answer.responses.first()), lease, lease) {
                 Ok(stat) => return Ok(Created { path, stat }),
-                // The parent was deleted once, and counts from 0 again.
+                // The parent was deleted at some point, and its counter restarted at 0.
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(error),
             }
@@ -193,7 +194,7 @@ impl<'a> Request<'a> {
         let nothing = Bytes::new();
         let first = nested(self.adding(parent, &nothing, 0));
         let txn = when(vec![wire::is_there(parent)], vec![nested(counted)], vec![first]);
-        // A lost number is no harm, so this may be repeated.
+        // Skipping a number is harmless, so this transaction may be repeated.
         let answer = self.repeat(&txn).await.map_err(|fault| of_write(parent, &nothing, fault))?;
         let answered = inner(answer.responses.first());
         if !answer.succeeded {
@@ -207,7 +208,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// A node that must not be there yet.
+    /// Adds a node that must not exist yet.
     async fn add(&self, path: &str, value: &Bytes, lease: i64) -> Result<Result<Stat, MetadataError>, Fault> {
         let txn = when(vec![], vec![nested(self.adding(path, value, lease))], vec![]);
         let answer = self.write(Again::Expecting, &txn).await?;
@@ -251,7 +252,8 @@ impl<'a> Request<'a> {
             Expected::Absent | Expected::Version(_) => wire::version_is(path, -1),
         };
         loop {
-            // If it takes effect late, it must not remove what somebody has put in the node's place, like the next holder's lock.
+            // If the deletion takes effect late, it must not remove a node that another client has since created at
+            // this path, such as the next holder's lock.
             let known = self.keeper.revision();
             let txn = when(
                 vec![is_expected.clone(), wire::is_not_newer(path, known), wire::has_nothing_below(path)],
@@ -268,7 +270,8 @@ impl<'a> Request<'a> {
                 return Err(MetadataError::NotFound { path: path.into() });
             };
             if found.create_revision > known {
-                // Created by others since we last heard of the server. By now we have.
+                // The node was created after the last revision that this client had seen. The response has updated that
+                // revision, so retry.
                 continue;
             }
             let found = found.version - 1;
@@ -284,15 +287,15 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// At once, and as often as one likes.
+    /// Deletes the subtree in one transaction, which is safe to repeat.
     pub(super) async fn delete_recursive(self, path: &str) -> Result<(), MetadataError> {
         self.keeper.lease()?;
         let txn = when(vec![], vec![wire::remove(path), wire::remove_below(path)], vec![]);
         self.repeat(&txn).await.map(drop).map_err(|fault| of_write(path, &Bytes::new(), fault))
     }
 
-    /// The transaction that adds a node and its missing parents, unless it is there or an ancestor is ephemeral. When it
-    /// does not succeed, it shows the node and then its ancestors, nearest first.
+    /// Builds the transaction that adds a node and its missing parents, unless the node exists or an ancestor is
+    /// ephemeral. On failure, the transaction returns the node and then its ancestors, nearest first.
     fn adding(&self, path: &str, value: &Bytes, lease: i64) -> TxnRequest {
         let ancestors = ancestors(path);
         let mut compare = vec![wire::version_is(path, 0)];
@@ -308,7 +311,7 @@ impl<'a> Request<'a> {
         when(compare, success, failure)
     }
 
-    /// A linearizable read, repeated until it is answered.
+    /// Performs a linearizable read, retrying until there is a response or the deadline passes.
     async fn read(&self, request: &RangeRequest) -> Result<RangeResponse, Fault> {
         loop {
             match self.once(self.soon(), self.keeper.etcd.range(request.clone())).await {
@@ -322,7 +325,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// A transaction that can be done any number of times, until it is answered.
+    /// Performs a transaction that is safe to repeat, retrying until there is a response or the deadline passes.
     async fn repeat(&self, txn: &TxnRequest) -> Result<TxnResponse, Fault> {
         loop {
             match self.txn(self.soon(), txn).await {
@@ -332,7 +335,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// A transaction that writes. One that never left is sent until it does; one whose answer was lost, if it may be.
+    /// Performs a write transaction. It is always retried if it was never sent, but after a lost response only if
+    /// `resend` allows that.
     async fn write(&self, again: Again, txn: &TxnRequest) -> Result<TxnResponse, Fault> {
         let lost = loop {
             match self.txn(self.deadline, txn).await {
@@ -384,13 +388,13 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Whether a transaction that is sent for its effect has had it.
+/// Returns whether a write transaction took effect.
 fn happened(answer: &TxnResponse) -> bool {
-    // Those without a condition of their own hold one nested transaction that has one.
+    // A transaction without a condition of its own wraps one nested transaction that has the condition.
     answer.succeeded && inner(answer.responses.first()).is_none_or(|inner| inner.succeeded)
 }
 
-/// What [`Request::adding`] came to.
+/// Interprets the response to [`Request::add_txn`].
 fn added(path: &str, answer: Option<&TxnResponse>, lease: i64, session: i64) -> Result<Stat, MetadataError> {
     let answer = answer.ok_or_else(|| nonsense(path))?;
     if answer.succeeded {
@@ -408,12 +412,13 @@ fn added(path: &str, answer: Option<&TxnResponse>, lease: i64, session: i64) -> 
     }
 }
 
-/// All nodes above, without the root; nearest first.
+/// Returns the ancestors of `path` without the root, nearest first.
 fn ancestors(path: &str) -> Vec<&str> {
     std::iter::successors(parent_of(path), |at| parent_of(at)).filter(|at| *at != "/").collect()
 }
 
-/// The first key that belongs to no child up to that of `last`, where children's names begin at `skip`.
+/// Returns the key at which a listing continues after key `last`, past the subtree of a child if `last` is inside it.
+/// Child names begin at byte `skip`.
 fn after(last: &Bytes, skip: usize) -> Bytes {
     match last[skip..].iter().position(|byte| *byte == b'/') {
         // `0` comes right after `/`.
@@ -432,15 +437,15 @@ fn stat(kv: &KeyValue, session: i64) -> Stat {
     }
 }
 
-/// Always there, without being kept.
+/// Returns the root node, which always exists although it is not stored.
 fn root() -> Node {
     let stat = Stat { version: 0, created_ms: 0, modified_ms: 0, ephemeral: false, mine: false };
     Node { value: Bytes::new(), stat }
 }
 
-/// The write may have had its effect, but the answer does not fit the question.
+/// Returns the error for a response that does not fit the request. The write may have taken effect.
 fn nonsense(path: &str) -> MetadataError {
-    MetadataError::OutcomeUnknown { reason: format!("etcd's answer about `{path}` cannot be understood").into() }
+    MetadataError::OutcomeUnknown { reason: format!("unexpected response from etcd for `{path}`").into() }
 }
 
 fn of_read(path: &str, fault: Fault) -> MetadataError {

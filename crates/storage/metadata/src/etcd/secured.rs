@@ -1,4 +1,4 @@
-//! The way to etcd over TLS.
+//! TLS connections to etcd.
 
 use std::io;
 use std::sync::Arc;
@@ -13,24 +13,26 @@ use tonic::codegen::http::Uri;
 use super::config::Config;
 use crate::secured::dial;
 
-/// `host:port` of several servers that are as good as one another.
+/// Opens TLS connections to any of several equivalent etcd servers, each given as `host:port`.
 pub(super) struct Way {
     servers: Vec<String>,
     tls: ClientTls,
     authority: Option<String>,
-    /// With whom the next connection begins: one that does not answer must not keep others from being tried.
+    /// Index of the server that the next connection tries first. It rotates, so that an unresponsive server cannot
+    /// block the others.
     next: AtomicUsize,
 }
 
 impl Way {
     pub(super) fn new(servers: Vec<String>, config: &Config) -> Result<Arc<Way>, TlsError> {
-        // Nothing else is spoken there.
+        // gRPC runs only over HTTP/2.
         let settings = ClientSettings { protocols: vec![b"h2".to_vec()], ..config.tls.clone() };
         let (tls, authority) = (ClientTls::new(settings)?, config.authority.clone());
         Ok(Arc::new(Way { servers, tls, authority, next: AtomicUsize::new(0) }))
     }
 
-    /// A connection to whoever answers; the address that is asked for is one of them.
+    /// Connects to the first server that responds. The URI argument is ignored, because it names just one of the
+    /// servers.
     pub(super) async fn connect(self: Arc<Self>, _: Uri) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
         let first = self.next.fetch_add(1, Relaxed);
         let mut failure = io::Error::from(io::ErrorKind::NotConnected);

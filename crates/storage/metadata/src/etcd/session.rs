@@ -1,4 +1,4 @@
-//! Keeps a session, which is a lease: renews it, tells users what becomes of it, and takes the next one.
+//! Maintains the etcd session, which is a lease: renews it, publishes its state, and replaces it when it is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -17,13 +17,14 @@ use crate::session::SessionCell;
 use crate::watch::Watchers;
 use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, secured};
 
-/// How long an orderly end may take before it is left to the lease's time to live.
+/// Timeout for revoking the lease on close. After that, the lease is left to expire.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
-/// Longest wait for the answer to one try to get a lease.
+/// Timeout of one attempt to get a lease.
 const GRANT_WITHIN: Duration = Duration::from_secs(5);
-/// Between tries to renew a lease that was not renewed when it was due.
+/// Delay between attempts to renew an overdue lease.
 const RENEW_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
+/// The etcd client and its current lease, shared by requests and background tasks.
 pub(super) struct Keeper {
     pub(super) etcd: Etcd,
     endpoints: String,
@@ -42,12 +43,12 @@ pub(super) struct Keeper {
 struct Lease {
     id: i64,
     ttl: Duration,
-    /// When its time to live began to run, at the latest.
+    /// When the last successful grant or renewal was sent. The server restarted the time to live no earlier than this.
     renewed: Instant,
 }
 
 impl Keeper {
-    /// Also the revision of the store at that time.
+    /// Connects and gets the first lease. Also returns the store's revision at that time.
     pub(super) async fn connect(endpoints: &[String], options: &ConnectOptions) -> Result<(Keeper, i64), ConnectError> {
         let config = options.config_path.as_deref().map(|path| secured::read(path, Config::parse));
         let config = config.transpose()?.unwrap_or_default();
@@ -78,7 +79,7 @@ impl Keeper {
         };
         let open = || async {
             keeper.first_lease().await.map_err(|status| match status.code() {
-                // The last one: a wrong password, or none.
+                // etcd reports a wrong or missing password as `InvalidArgument`.
                 Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => {
                     NoSession::Ever(ConnectError::Refused { reason: status.message().to_owned() })
                 }
@@ -93,7 +94,8 @@ impl Keeper {
         Ok((keeper, revision))
     }
 
-    /// Leases are given to strangers, too: whether we are let in shows when we read.
+    /// Reads a key and then gets a lease. etcd grants leases to unauthenticated clients too, so only the read shows
+    /// whether this client is authorized.
     async fn first_lease(&self) -> Result<Lease, Status> {
         let (key, range_end) = below("/");
         let any = RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() };
@@ -109,7 +111,7 @@ impl Keeper {
         Ok(Lease { id: granted.id, ttl: seconds(granted.ttl), renewed: asked })
     }
 
-    /// The task that lives as long as the store: one round, one session.
+    /// Background task that runs for the lifetime of the store. Each loop iteration covers one session.
     pub(super) async fn keep(self: Arc<Self>) {
         loop {
             let Some(lease) = *self.lease.lock() else { return };
@@ -126,7 +128,7 @@ impl Keeper {
             }
             *place = Some(next);
             let Session { generation, .. } = self.session.get();
-            // Resync is heard only when reads and writes work again.
+            // Publish `Resync` only once reads and writes work again.
             self.session.set(Session { state: SessionState::Alive, generation: generation + 1, timeout: next.ttl });
             self.watchers.publish(&[Event::Resync]);
             drop(place);
@@ -138,7 +140,8 @@ impl Keeper {
         loop {
             let due = lease.renewed + lease.ttl / 3;
             sleep_until(due).await;
-            // Until then the server may have heard of us without our knowing; after it, others may own what was ours.
+            // Until this deadline, a renewal may have reached the server even if its response was lost. After it, other
+            // clients may have taken over this session's ephemeral nodes.
             let over = lease.renewed + lease.ttl;
             loop {
                 let asked = Instant::now();
@@ -152,8 +155,8 @@ impl Keeper {
                         self.set(SessionState::Alive);
                         break;
                     }
-                    Ok(Err(error)) => tracing::debug!(endpoints = self.endpoints, %error, "lease not renewed"),
-                    Err(_) => tracing::debug!(endpoints = self.endpoints, "no answer to the renewal of a lease"),
+                    Ok(Err(error)) => tracing::debug!(endpoints = self.endpoints, %error, "cannot renew the etcd lease"),
+                    Err(_) => tracing::debug!(endpoints = self.endpoints, "etcd lease renewal timed out"),
                 }
                 self.set(SessionState::Suspended);
                 sleep(RENEW_AGAIN_AFTER).await;
@@ -161,13 +164,14 @@ impl Keeper {
         }
     }
 
-    /// A new lease, after the old one is certainly over: what it held must not outlive the session that we gave up.
+    /// Revokes the old lease and then gets a new one. The order ensures that no ephemeral node outlives the session
+    /// that was reported as lost.
     async fn replace(&self, old: i64) -> Lease {
         let mut backoff = Backoff::new();
         loop {
             match timeout(GRANT_WITHIN, self.etcd.revoke(old)).await {
                 Ok(Ok(())) => break,
-                Ok(Err(error)) => tracing::debug!(endpoints = self.endpoints, %error, "old lease not revoked yet"),
+                Ok(Err(error)) => tracing::debug!(endpoints = self.endpoints, %error, "cannot revoke the old etcd lease yet"),
                 Err(_) => {}
             }
             backoff.wait().await;
@@ -175,13 +179,13 @@ impl Keeper {
         loop {
             match self.grant().await {
                 Ok(lease) => return lease,
-                Err(error) => tracing::debug!(endpoints = self.endpoints, %error, "no new lease yet"),
+                Err(error) => tracing::debug!(endpoints = self.endpoints, %error, "cannot get a new etcd lease yet"),
             }
             backoff.wait().await;
         }
     }
 
-    /// Unless the store was closed meanwhile.
+    /// Publishes a new session state, unless the store has been closed.
     fn set(&self, state: SessionState) {
         let lease = self.lease.lock();
         let session = self.session.get();
@@ -191,7 +195,7 @@ impl Keeper {
         }
     }
 
-    /// The lease to write under.
+    /// Returns the id of the current lease.
     pub(super) fn lease(&self) -> Result<i64, MetadataError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(MetadataError::Closed);
@@ -199,22 +203,22 @@ impl Keeper {
         self.lease.lock().map(|lease| lease.id).ok_or(MetadataError::SessionLost)
     }
 
-    /// An answer showed the store at a revision.
+    /// Records the store revision reported in a response.
     pub(super) fn saw(&self, revision: i64) {
         self.revision.fetch_max(revision, Ordering::AcqRel);
     }
 
-    /// The newest revision that an answer has shown.
+    /// Returns the highest revision seen in any response.
     pub(super) fn revision(&self) -> i64 {
         self.revision.load(Ordering::Acquire)
     }
 
-    /// Hears only what comes after everything that has been answered.
+    /// Starts a watch that receives only changes newer than every response seen so far.
     pub(super) fn watch(&self, prefix: &str) -> Watch {
         self.watchers.watch_after(prefix, self.revision())
     }
 
-    /// Lets go of the session; returns the lease that is left.
+    /// Marks the store as closed, and returns the lease that the caller must still revoke.
     pub(super) fn end(&self) -> Option<i64> {
         self.closed.store(true, Ordering::Release);
         let lease = self.lease.lock().take();

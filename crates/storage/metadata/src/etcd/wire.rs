@@ -1,4 +1,4 @@
-//! etcd's v3 API over gRPC: the calls that the store makes, and short names for the parts of its transactions.
+//! Client for etcd's v3 gRPC API: the calls that the store makes, and helpers that build transactions.
 
 use std::error::Error as _;
 use std::io;
@@ -34,11 +34,11 @@ use proto::{
 };
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Servers disconnect clients that ask more often than every five seconds whether they are still there.
+/// Interval of HTTP/2 keep-alive pings. Servers disconnect clients that ping more often than every five seconds.
 const PING_EVERY: Duration = Duration::from_secs(10);
 const PONG_WITHIN: Duration = Duration::from_secs(5);
 
-/// A connection to any of several servers, made and mended when it is used. Clones share it.
+/// A connection to any of several etcd servers, established and re-established on demand. Clones share it.
 #[derive(Clone)]
 pub(super) struct Etcd {
     channel: Channel,
@@ -47,14 +47,15 @@ pub(super) struct Etcd {
 
 struct User {
     login: Login,
-    /// Held while a new one is fetched, which costs the server a slow hash. `None`: no server has asked for one yet.
+    /// The authentication token, or `None` if no server has asked for one yet. The lock is held while a new token is
+    /// fetched, because that costs the server a slow password hash.
     token: Mutex<Option<Token>>,
 }
 
 type Token = AsciiMetadataValue;
 
 impl Etcd {
-    /// `endpoints` are `http://host:port` each.
+    /// Creates a plaintext client. Each endpoint is `http://host:port`.
     pub(super) fn new(endpoints: &[String]) -> Result<Etcd, tonic::transport::Error> {
         let prepared = endpoints.iter().map(|endpoint| Ok(prepared(Endpoint::from_shared(endpoint.clone())?)));
         let prepared = prepared.collect::<Result<Vec<_>, tonic::transport::Error>>()?;
@@ -65,9 +66,9 @@ impl Etcd {
         Ok(Etcd { channel, user: None })
     }
 
-    /// Over TLS.
+    /// Creates a client that connects over TLS.
     pub(super) fn secured(way: Arc<Way>) -> Etcd {
-        // Where it leads, the way knows.
+        // The URI is a placeholder, because the connector chooses the server.
         let endpoint = prepared(Endpoint::from_static("http://etcd"));
         let connector = tower::service_fn(move |uri| Arc::clone(&way).connect(uri));
         Etcd { channel: endpoint.connect_with_connector_lazy(connector), user: None }
@@ -98,15 +99,15 @@ impl Etcd {
         }
     }
 
-    /// Seconds that the lease has from now on; 0 if it is over.
+    /// Renews the lease and returns its time to live in seconds, or 0 if it has expired.
     pub(super) async fn keep_alive(&self, lease: i64) -> Result<i64, Status> {
-        // A stream of one question and one answer.
+        // The streaming RPC is used with one request and one response.
         let answer: LeaseKeepAliveResponse =
             self.unary("/etcdserverpb.Lease/LeaseKeepAlive", LeaseKeepAliveRequest { id: lease }).await?;
         Ok(answer.ttl.max(0))
     }
 
-    /// Changes of all nodes from a revision on.
+    /// Watches all nodes, starting at `start_revision`.
     pub(super) async fn watch(&self, start_revision: i64) -> Result<Streaming<WatchResponse>, Status> {
         let create = WatchCreateRequest {
             key: Bytes::from_static(b"/"),
@@ -115,9 +116,9 @@ impl Etcd {
             progress_notify: true,
         };
         let request_union = Some(proto::watch_request::RequestUnion::CreateRequest(create));
-        // The watch lasts as long as our side of the stream.
+        // The watch lasts as long as the request stream stays open.
         let requests = stream::iter([WatchRequest { request_union }]).chain(stream::pending());
-        // A watch with a token that has ended is merely cancelled, so it gets a new one.
+        // etcd merely cancels a watch whose token has expired, so every watch gets a fresh token.
         let token = match &self.user {
             Some(user) => self.log_in(&user.login).await?,
             None => None,
@@ -127,7 +128,8 @@ impl Etcd {
         Ok(grpc.streaming(with_token(requests, token), path, ProstCodec::default()).await?.into_inner())
     }
 
-    /// What is refused for its token has had no effect, and is asked once more with a new one.
+    /// Makes a unary call. A call that is rejected because of its token had no effect, and is retried once with a new
+    /// token.
     async fn unary<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
     where
         Q: prost::Message + Clone + Send + Sync + 'static,
@@ -149,14 +151,15 @@ impl Etcd {
         Ok(token.clone())
     }
 
-    /// `None`: the servers let everybody in, as they do until all their clients have got a login.
+    /// Authenticates and returns a token. Returns `None` if authentication is disabled on the servers, as it is until
+    /// all their clients have been given credentials.
     async fn log_in(&self, login: &Login) -> Result<Option<Token>, Status> {
         let request = AuthenticateRequest { name: login.user.clone(), password: login.password.clone() };
         let answer: AuthenticateResponse = match self.call("/etcdserverpb.Auth/Authenticate", request, None).await {
             Err(status) if status.code() == Code::FailedPrecondition => return Ok(None),
             answer => answer?,
         };
-        let mut token: Token = answer.token.parse().map_err(|_| Status::unauthenticated("a token that is no text"))?;
+        let mut token: Token = answer.token.parse().map_err(|_| Status::unauthenticated("etcd returned a malformed authentication token"))?;
         token.set_sensitive(true);
         Ok(Some(token))
     }
@@ -172,7 +175,7 @@ impl Etcd {
     }
 
     async fn ready(&self) -> Result<Grpc<Channel>, Status> {
-        // Answers are bounded by what is asked for; one value and its surroundings always fit.
+        // The size of a response is bounded by the request, and one value with its framing always fits.
         let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(LARGEST_ANSWER_BYTES);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         Ok(grpc)
@@ -187,7 +190,8 @@ fn with_token<T>(message: T, token: Option<Token>) -> Request<T> {
     request
 }
 
-/// The token has ended, there was none, or rights have changed since it was given. Only the first has a code of its own.
+/// Returns whether a call failed because the token expired, was missing, or predates a change of permissions. Only
+/// expiry has a status code of its own.
 fn wants_token(status: &Status) -> bool {
     let words = ["user name is empty", "revision of auth store is old", "revision in header is old"];
     status.code() == Code::Unauthenticated || words.iter().any(|words| status.message().contains(words))
@@ -201,7 +205,7 @@ fn prepared(endpoint: Endpoint) -> Endpoint {
         .tcp_nodelay(true)
 }
 
-/// What went wrong, with the cause that says most.
+/// Describes a failed call by its message and its root cause.
 pub(super) fn because(status: &Status) -> String {
     let mut last = status.source();
     while let Some(deeper) = last.and_then(|cause| cause.source()) {
@@ -213,17 +217,17 @@ pub(super) fn because(status: &Status) -> String {
     }
 }
 
-/// A page of keys is far below it, and no value is above.
+/// Maximum size of a response. A page of keys is far smaller, and no value is larger.
 const LARGEST_ANSWER_BYTES: usize = 64 << 20;
 
-/// What an error of a call says about its effect.
+/// What the error of a call implies about its effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// It never left: no connection could be made.
+    /// The request was never sent, because no connection could be made.
     NotSent,
-    /// It may have been done, now or later.
+    /// The request may have taken effect or may still do so.
     Unanswered,
-    /// The server said no; nothing was done.
+    /// The server rejected the request, which had no effect.
     Refused,
 }
 
@@ -256,7 +260,7 @@ fn is_refused_connection(status: &Status) -> bool {
     false
 }
 
-/// First and one-past-last key below a node.
+/// Returns the half-open key range that covers the descendants of `path`.
 pub(super) fn below(path: &str) -> (Bytes, Bytes) {
     let base = if path == "/" { "" } else { path };
     (format!("{base}/").into(), format!("{base}0").into())
@@ -276,7 +280,7 @@ fn compare(path: &str, result: Is, target: Target, target_union: TargetUnion) ->
     }
 }
 
-/// etcd's version of a key: how often it was written since it was created; 0 if there is none.
+/// Compares etcd's version of a key: the number of writes since its creation, or 0 if the key does not exist.
 pub(super) fn version_is(path: &str, version: i64) -> Compare {
     compare(path, Is::Equal, Target::Version, TargetUnion::Version(version))
 }
@@ -285,19 +289,19 @@ pub(super) fn is_there(path: &str) -> Compare {
     compare(path, Is::Greater, Target::Version, TargetUnion::Version(0))
 }
 
-/// Also true if there is no such key.
+/// Holds if the key was created at or before `revision`, or does not exist.
 pub(super) fn is_not_newer(path: &str, revision: i64) -> Compare {
     compare(path, Is::Less, Target::Create, TargetUnion::CreateRevision(revision.saturating_add(1)))
 }
 
-/// Also true if there is no such key.
+/// Holds if the key has no lease, or does not exist.
 pub(super) fn is_not_ephemeral(path: &str) -> Compare {
     compare(path, Is::Equal, Target::Lease, TargetUnion::Lease(0))
 }
 
 pub(super) fn has_nothing_below(path: &str) -> Compare {
     let (first, range_end) = below(path);
-    // Every key of a range has to compare; an empty range compares as a key that is absent.
+    // The comparison must hold for every key in the range, and an empty range compares like an absent key.
     Compare { key: first, range_end, ..version_is(path, 0) }
 }
 
@@ -305,7 +309,7 @@ fn op(request: Op) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// A key without its value.
+/// Reads a key without its value.
 pub(super) fn look(path: &str) -> RequestOp {
     op(Op::Range(RangeRequest { key: key(path), keys_only: true, ..RangeRequest::default() }))
 }
@@ -315,17 +319,17 @@ pub(super) fn look_below(path: &str) -> RequestOp {
     op(Op::Range(RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() }))
 }
 
-/// A new key; lease 0 is none.
+/// Puts a new key. Lease 0 means no lease.
 pub(super) fn add(path: &str, value: &Bytes, lease: i64) -> RequestOp {
     op(Op::Put(PutRequest { key: key(path), value: value.clone(), lease, ..PutRequest::default() }))
 }
 
-/// Another value for a key that is there; it stays with its lease.
+/// Replaces the value of an existing key and keeps its lease.
 pub(super) fn overwrite(path: &str, value: &Bytes) -> RequestOp {
     op(Op::Put(PutRequest { key: key(path), value: value.clone(), ignore_lease: true, ..PutRequest::default() }))
 }
 
-/// Another version of a key that is there, with the value that it has.
+/// Increments the version of an existing key without changing its value.
 pub(super) fn touch(path: &str) -> RequestOp {
     op(Op::Put(PutRequest { key: key(path), ignore_value: true, ignore_lease: true, ..PutRequest::default() }))
 }
@@ -347,7 +351,7 @@ pub(super) fn nested(txn: TxnRequest) -> RequestOp {
     op(Op::Txn(txn))
 }
 
-/// The key that a [`look`] found.
+/// Returns the key that a [`get_key`] operation found.
 pub(super) fn seen(response: &ResponseOp) -> Option<&KeyValue> {
     match &response.response {
         Some(proto::response_op::Response::Range(range)) => range.kvs.first(),
@@ -355,7 +359,7 @@ pub(super) fn seen(response: &ResponseOp) -> Option<&KeyValue> {
     }
 }
 
-/// What a [`nested`] transaction answered.
+/// Returns the response of a [`nested`] transaction.
 pub(super) fn inner(response: Option<&ResponseOp>) -> Option<&TxnResponse> {
     match &response?.response {
         Some(proto::response_op::Response::Txn(txn)) => Some(txn),

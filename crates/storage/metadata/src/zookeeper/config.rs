@@ -1,4 +1,5 @@
-//! How a secured ZooKeeper is reached: the properties of its client for Java, and the JAAS file that they may name.
+//! TLS and authentication settings for ZooKeeper: the properties of its Java client, and the JAAS file that they may
+//! name.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,9 +11,9 @@ use crate::secured::{self, BadConfig, Login};
 #[derive(Debug, Default)]
 pub(super) struct Config {
     pub(super) tls: Option<ClientSettings>,
-    /// For the scheme `digest`.
+    /// Credentials for ZooKeeper's `digest` authentication scheme.
     pub(super) digest: Option<Login>,
-    /// For SASL, with DIGEST-MD5.
+    /// Credentials for SASL with DIGEST-MD5.
     pub(super) sasl: Option<Login>,
     pub(super) private_nodes: bool,
 }
@@ -24,12 +25,10 @@ struct Jaas {
     section: String,
 }
 
-/// Those that nobody has asked for yet.
+/// The properties that have not been consumed yet.
 struct Keys(BTreeMap<String, String>);
 
-const MAKE_PEM: &str = "key stores are not read, only PEM that is not encrypted. Make it with `keytool -importkeystore -srckeystore STORE.jks \
-                        -destkeystore STORE.p12 -deststoretype PKCS12` (unless it is of that type) and `openssl pkcs12 -in STORE.p12 -nodes \
-                        -out STORE.pem`";
+const MAKE_PEM: &str = "key stores are not supported, only PEM files that are not encrypted. Convert the store with `keytool -importkeystore -srckeystore STORE.jks -destkeystore STORE.p12 -deststoretype PKCS12` (unless it is PKCS12 already) and `openssl pkcs12 -in STORE.p12 -nodes -out STORE.pem`";
 
 impl Config {
     pub(super) fn read(path: &Path) -> Result<Config, BadConfig> {
@@ -39,13 +38,13 @@ impl Config {
         Ok(Config { sasl: sasl.transpose()?, ..config })
     }
 
-    /// Whether servers learn who we are.
+    /// Returns whether the client authenticates itself, by password or by certificate.
     pub(super) fn is_somebody(&self) -> bool {
         self.digest.is_some() || self.sasl.is_some() || self.tls.as_ref().is_some_and(|tls| tls.identity.is_some())
     }
 }
 
-/// As the client's properties, and as a JAAS file.
+/// Parses `bytes` as client properties and as a JAAS file, and returns the two errors, if any.
 pub(crate) fn refusals(bytes: &[u8]) -> [Option<String>; 2] {
     [parse(bytes).err(), login(&java_properties::text(bytes), "Client").err()]
 }
@@ -61,7 +60,7 @@ fn parse(bytes: &[u8]) -> Result<(Config, Option<Jaas>), String> {
             None
         }
         None if keys.0.keys().any(|key| key.starts_with("zookeeper.ssl.")) => {
-            return Err("it has keys for TLS: set zookeeper.client.secure to true or to false".into());
+            return Err("it has TLS settings: set zookeeper.client.secure to true or to false".into());
         }
         None => None,
     };
@@ -76,15 +75,15 @@ fn parse(bytes: &[u8]) -> Result<(Config, Option<Jaas>), String> {
         (_, Some(path)) => Some(Jaas { path: path.into(), section }),
     };
     let private_nodes = keys.switch("zkEnableSecurity")? == Some(true);
-    // Which library of Java does TLS.
+    // Selects Java's socket implementation for TLS, which is irrelevant here.
     keys.take("zookeeper.clientCnxnSocket");
     for (key, value) in &keys.0 {
         let name = key.to_lowercase();
         let protects = ["ssl", "sasl", "secur", "digest", "principal"].iter().any(|part| name.contains(part));
         if protects && !value.trim().eq_ignore_ascii_case("false") {
-            return Err(format!("nothing here acts on {key}, which is meant to protect: to do without, take it away"));
+            return Err(format!("security setting {key} is not supported: remove it to run without it"));
         }
-        tracing::warn!(key, "this key of ZooKeeper's client has no effect here");
+        tracing::warn!(key, "this ZooKeeper client setting has no effect in Hulse");
     }
     Ok((Config { tls, digest: digest.transpose()?, sasl: None, private_nodes }, jaas))
 }
@@ -127,9 +126,10 @@ impl Keys {
     }
 }
 
-/// Of `Client { …DigestLoginModule required username="…" password="…"; };`.
+/// Extracts the credentials from a JAAS section such as `Client { …DigestLoginModule required username="…"
+/// password="…"; };`.
 fn login(text: &str, section: &str) -> Result<Login, String> {
-    let tokens = tokens(text).ok_or("a quote or a comment has no end")?;
+    let tokens = tokens(text).ok_or("it has an unterminated quote or comment")?;
     let start =
         tokens.windows(2).position(|two| matches!(two, [Token::Word(name), Token::Sign('{')] if name == section));
     let inside = &tokens[start.ok_or_else(|| format!("it has no section `{section}`"))? + 2..];
@@ -151,7 +151,7 @@ enum Token {
     Sign(char),
 }
 
-/// `None`: a quote or a comment has no end.
+/// Splits a JAAS file into tokens. Returns `None` if a quote or comment is unterminated.
 fn tokens(text: &str) -> Option<Vec<Token>> {
     const SIGNS: [char; 4] = ['{', '}', '=', ';'];
     let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
@@ -197,8 +197,8 @@ mod tests {
             ("client.secure=false ssl.keyStore.location=/k.jks", Ok(false)),
             ("ssl.trustStore.location=/ca.pem", Err("to true or to false")),
             ("client.secure=yes", Err("neither true nor false")),
-            ("client.secured=true", Err("nothing here acts on zookeeper.client.secured")),
-            ("client.secure=true ssl.crl=true", Err("nothing here acts on zookeeper.ssl.crl")),
+            ("client.secured=true", Err("security setting zookeeper.client.secured is not supported")),
+            ("client.secure=true ssl.crl=true", Err("security setting zookeeper.ssl.crl is not supported")),
             ("client.secure=true ssl.keyStore.location=/k.jks", Err("keytool")),
             ("client.secure=true ssl.trustStore.type=PKCS12", Err("keytool")),
             ("client.secure=true ssl.keyStore.password=hush", Err("not encrypted")),

@@ -1,20 +1,21 @@
-//! The store on ZooKeeper, 3.6 or newer.
+//! The ZooKeeper backend (ZooKeeper 3.6 or newer).
 //!
-//! Paths, bytes, versions and sequence numbers are ZooKeeper's own, so that servers and tools of the original see exactly
-//! what they would have written. `session` keeps a session alive and replaces a lost one, `requests` decides what an answer
-//! means, and above all what a missing one means.
+//! Paths, values, versions and sequence numbers are ZooKeeper's own, so that Pulsar's servers and tools see exactly
+//! what they would have written. `session` keeps a session alive and replaces a lost one. `requests` interprets
+//! responses and, above all, missing responses.
 //!
-//! **Watches.** One recursive watch on the whole tree, as the original's metadata store has it. ZooKeeper does not repeat
-//! what a recursive watch missed while its connection was down, so every reconnection is told as [`Event::Resync`].
+//! **Watches.** There is one recursive watch on the whole tree, as in Pulsar's metadata store. ZooKeeper does not
+//! replay what a recursive watch missed while its connection was down, so every reconnection is reported as
+//! [`Event::Resync`].
 //!
-//! **Reads** are preceded by a `sync` on the same connection: a server that lags behind must not show a state older than a
-//! write that somebody was told of.
+//! **Reads** are preceded by a ZooKeeper `sync` on the same connection, so that a lagging server never returns a state
+//! older than an acknowledged write.
 //!
-//! **Writes.** When a connection breaks before the answer has come, a write that names the state it expects is sent again
-//! in the same session: success proves that it has happened. Whatever else the second answer says proves nothing, and the
-//! outcome is reported as unknown; except for an ephemeral node, which shows its owner. Blind writes, sequential nodes
-//! and deletions regardless of version are not sent twice, because the second could act on what others did in between; nor are values
-//! that not every server takes ([`sizes`]).
+//! **Writes.** If the connection breaks before the response arrives, a conditional write is sent again in the same
+//! session, and success proves that it took effect. Any other response to the retry proves nothing, so the outcome is
+//! reported as unknown, except for an ephemeral node, whose owner can be checked. Unconditional writes and deletions
+//! and sequential creations are not sent twice, because the retry could act on what other clients did in between. Nor
+//! are values that exceed the default packet limit of the servers ([`sizes`]).
 
 pub(crate) mod config;
 mod requests;
@@ -36,14 +37,14 @@ use crate::{
     Stat, Watch, path,
 };
 
-/// A session on ZooKeeper, replaced by a new one when it is lost.
+/// A store backed by a ZooKeeper session, which is replaced when it is lost.
 pub(crate) struct ZooKeeperStore {
     keeper: Arc<Keeper>,
     task: JoinHandle<()>,
 }
 
 impl ZooKeeperStore {
-    /// `servers` are `host:port` each. A missing chroot is created.
+    /// Connects to `servers`, each of which is `host:port`. A missing chroot is created.
     pub(crate) async fn connect(
         servers: &[String],
         chroot: Option<&str>,

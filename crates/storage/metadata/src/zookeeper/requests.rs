@@ -1,4 +1,4 @@
-//! What one call of the store asks of ZooKeeper, and what its answers mean.
+//! Translates store operations to ZooKeeper requests and interprets the responses.
 
 use std::future::Future;
 use std::io;
@@ -15,34 +15,34 @@ use super::session::Keeper;
 use super::sizes::Sizes;
 use crate::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
 
-/// Before something is sent again. The client waits for a connection by itself; this keeps a server that hangs up at once
-/// from being asked all the time.
+/// Delay before a request is sent again. The client library waits for a connection by itself; this delay prevents a
+/// busy loop against a server that closes connections immediately.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// Requests of one recursive deletion that are on their way together.
+/// Maximum number of concurrent requests of one recursive deletion.
 const SIDE_BY_SIDE: usize = 64;
 
-/// One call, with its deadline.
+/// One store operation with its deadline.
 pub(super) struct Request<'a> {
     keeper: &'a Keeper,
     deadline: Instant,
-    /// A value that could cost the connection is not sent twice.
+    /// Whether the value is so large that a server might close the connection. Such a value is not sent twice.
     is_unusual: bool,
     _room: SemaphorePermit<'a>,
 }
 
-/// Why a request was not done.
+/// Why a ZooKeeper request failed.
 enum Fault {
-    /// By ZooKeeper's rules; nothing happened.
+    /// ZooKeeper rejected the request, which had no effect.
     Refused(ZkError),
-    /// The connection broke (or time ran out) before the answer came.
+    /// The connection broke or the deadline passed before the response arrived.
     Unanswered(Arc<str>),
-    /// There is nothing to say to ZooKeeper about it.
+    /// The final error is already known, so nothing more is sent to ZooKeeper.
     Failed(MetadataError),
 }
 
 impl<'a> Request<'a> {
-    /// Waits for room for a value of `bytes`.
+    /// Starts an operation, waiting for in-flight capacity for a value of `bytes` bytes.
     pub(super) async fn begin(keeper: &'a Keeper, bytes: usize) -> Result<Request<'a>, MetadataError> {
         let deadline = Instant::now() + keeper.operation_timeout;
         Ok(Request {
@@ -93,7 +93,8 @@ impl<'a> Request<'a> {
                     Err(Fault::Refused(ZkError::NoNode)) => {}
                     result => return result.map_err(|fault| of_write(path, fault)),
                 }
-                // A lost race against another creator ends in its node being overwritten, as if it had come first.
+                // If another client creates the node first, the next iteration overwrites it, as if that creation had
+                // preceded this call.
                 match self.add(path, value, ZkMode::Persistent).await {
                     Err(Fault::Refused(ZkError::NodeExists)) => {}
                     Ok((_, stat)) => return Ok(stat),
@@ -106,7 +107,7 @@ impl<'a> Request<'a> {
                 Err(fault) => Err(self.not_added(path, fault).await),
             },
             Expected::Version(version) => {
-                // Negative versions mean "any" to ZooKeeper; no node has one.
+                // No node has a negative version, and ZooKeeper would read one as "any version".
                 let Some(version) = i32::try_from(version).ok().filter(|version| *version >= 0) else {
                     return Err(self.mismatch(path, expected).await);
                 };
@@ -152,7 +153,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Leaves first, level by level. Every step can be repeated, so lost answers are no harm.
+    /// Deletes the subtree level by level, leaves first. Every step is safe to repeat, so lost responses are harmless.
     pub(super) async fn delete_recursive(self, path: &str) -> Result<(), MetadataError> {
         let failed = |fault| of_write(path, fault);
         loop {
@@ -178,7 +179,7 @@ impl<'a> Request<'a> {
         Ok(self.list(parent).await?.into_iter().map(|child| format!("{parent}/{child}")).collect())
     }
 
-    /// Whether the node is gone: not if somebody has added a child to it meanwhile.
+    /// Deletes a node and returns whether it is gone. It is not if another client has added a child in the meantime.
     async fn delete_leaf(&self, path: &str) -> Result<bool, Fault> {
         match self.repeat(|client: Client| async move { client.delete(path, None).await }).await {
             Ok(()) | Err(Fault::Refused(ZkError::NoNode)) => {
@@ -198,7 +199,7 @@ impl<'a> Request<'a> {
         self.write(version.is_some(), set).await
     }
 
-    /// Adds a node, its missing parents first; returns its whole path.
+    /// Adds a node after adding its missing parents, and returns its full path.
     async fn add(&self, path: &str, value: &Bytes, mode: ZkMode) -> Result<(String, Stat), Fault> {
         loop {
             let added = match mode {
@@ -252,7 +253,8 @@ impl<'a> Request<'a> {
         added
     }
 
-    /// ZooKeeper does not say which of the ancestors is ephemeral: it is the nearest that exists.
+    /// Converts the error of a failed creation. ZooKeeper does not say which ancestor is ephemeral, so this finds the
+    /// nearest one that exists.
     async fn not_added(&self, path: &str, fault: Fault) -> MetadataError {
         if !matches!(fault, Fault::Refused(ZkError::NoChildrenForEphemerals)) {
             return of_write(path, fault);
@@ -264,7 +266,7 @@ impl<'a> Request<'a> {
         MetadataError::EphemeralParent { path: at.into() }
     }
 
-    /// What is there instead of what was expected.
+    /// Reads the node's current version to build the `BadVersion` error.
     async fn mismatch(&self, path: &str, expected: Expected) -> MetadataError {
         match self.read(path, |client: Client| async move { client.check_stat(path).await }).await {
             Ok(stat) => {
@@ -275,7 +277,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// As [`Request::mismatch`], where a node that is not there is an error of its own.
+    /// Works like [`Request::mismatch`], but reports a missing node as `NotFound`.
     async fn mismatch_of_existing(&self, path: &str, expected: Expected) -> MetadataError {
         match self.mismatch(path, expected).await {
             MetadataError::BadVersion { path, found: None, .. } => MetadataError::NotFound { path },
@@ -283,14 +285,14 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// A read, repeated until it is answered.
+    /// Performs a `sync` and a read, retrying until there is a response or the deadline passes.
     async fn read<T, F: Future<Output = Result<T, ZkError>>>(
         &self,
         path: &str,
         read: impl Fn(Client) -> F,
     ) -> Result<T, Fault> {
         self.repeat(|client: Client| {
-            // Both leave at once, and the server answers in this order.
+            // Both requests are sent at once, and the server answers them in this order.
             let answer = read(client.clone());
             async move {
                 let caught_up = client.sync(path);
@@ -304,7 +306,7 @@ impl<'a> Request<'a> {
         .await
     }
 
-    /// Something that can be done any number of times, until it is answered.
+    /// Performs a request that is safe to repeat, retrying until there is a response or the deadline passes.
     async fn repeat<T, F: Future<Output = Result<T, ZkError>>>(&self, call: impl Fn(Client) -> F) -> Result<T, Fault> {
         loop {
             match self.once(call(self.keeper.client().map_err(Fault::Failed)?)).await {
@@ -314,7 +316,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// A write. With `once_more` it is sent again after its answer was lost: only success then proves anything.
+    /// Performs a write. With `may_resend` it is sent again after a lost response, and then only success settles the
+    /// outcome.
     async fn write<T, F: Future<Output = Result<T, ZkError>>>(
         &self,
         once_more: bool,
@@ -355,8 +358,8 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Anything that is not an answer of the server. What is not known here counts as such: it must not be told as "nothing
-/// happened".
+/// Returns whether the error is anything other than a response of the server. Unknown errors count as unanswered,
+/// because they must not be reported as "nothing happened".
 pub(super) fn is_unanswered(error: &ZkError) -> bool {
     !matches!(
         error,
@@ -396,15 +399,15 @@ fn of_write(path: &str, fault: Fault) -> MetadataError {
     }
 }
 
-/// Refusals that do not depend on what the call expected.
+/// Converts the rejections that do not depend on the call's expected version.
 fn refused(path: &str, error: ZkError) -> MetadataError {
     match error {
         ZkError::NoNode => MetadataError::NotFound { path: path.into() },
         ZkError::NotEmpty => MetadataError::NotEmpty { path: path.into() },
-        // -8: ZooKeeper's "bad arguments"; everything else in our requests is fixed.
+        // -8 is ZooKeeper's "bad arguments". It must refer to the path, because all other arguments are fixed.
         ZkError::BadArguments(_) | ZkError::UnexpectedErrorCode(-8) => MetadataError::InvalidPath {
             path: path.into(),
-            reason: "ZooKeeper does not take control characters, nor `.` and `..` as names",
+            reason: "ZooKeeper does not allow control characters, or `.` and `..` as names",
         },
         other => MetadataError::Io(Arc::new(io::Error::other(format!("ZooKeeper refused `{path}`: {other}")))),
     }

@@ -1,4 +1,5 @@
-//! Keeps a session: follows its events, tells watchers and users what becomes of it, and builds the next one.
+//! Maintains the ZooKeeper session: forwards its events to watches, publishes its state, and replaces it when it is
+//! lost.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -20,12 +21,13 @@ use crate::session::SessionCell;
 use crate::watch::Watchers;
 use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, parent_of};
 
-/// How long an orderly end may take before it is left to the session's timeout.
+/// Timeout for closing the session. After that, the session is left to expire.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Between tries to get the watch back.
+/// Delay between attempts to restore the watch.
 const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
+/// The ZooKeeper client and its current session, shared by requests and the background task.
 pub(super) struct Keeper {
     servers: String,
     pub(super) way: Arc<Way>,
@@ -37,7 +39,8 @@ pub(super) struct Keeper {
     pub(super) room: Room,
     pub(super) sizes: Sizes,
     watchers: Watchers,
-    /// The session; none while there is none. Events are taken and published under this lock, so that they stay in order.
+    /// The current session, or `None` between sessions. Events are received and published under this lock, so that they
+    /// stay in order.
     live: Mutex<Option<Live>>,
     closed: AtomicBool,
 }
@@ -46,13 +49,13 @@ pub(super) struct Keeper {
 struct Live {
     client: Client,
     events: PersistentWatcher,
-    /// The connection was lost and is back; the watch is not.
+    /// Set when the connection is back after a loss but the watch has not been restored yet.
     reconnected: bool,
-    /// Of the task that waits for events.
+    /// Waker of the background task that waits for events.
     follower: Option<Waker>,
 }
 
-/// What the keeping task has to do.
+/// What the background task has to do next.
 enum Turn {
     Reconnected(Client),
     Over,
@@ -85,7 +88,7 @@ impl Keeper {
                 ZkError::AuthFailed => {
                     NoSession::Ever(ConnectError::Refused { reason: "authentication failed".into() })
                 }
-                ZkError::NoAuth => NoSession::Ever(ConnectError::Refused { reason: "its nodes are not for us".into() }),
+                ZkError::NoAuth => NoSession::Ever(ConnectError::Refused { reason: "this client is not authorized to access its nodes".into() }),
                 ZkError::NoHosts => NoSession::Yet(keeper.way.obstacle()),
                 error => NoSession::Yet(error.to_string()),
             })
@@ -97,7 +100,7 @@ impl Keeper {
         Ok(keeper)
     }
 
-    /// One try to get a session.
+    /// Makes one attempt to get a session.
     async fn open(&self) -> Result<Live, ZkError> {
         let mut client = self.way.session(self.session_timeout).await?;
         if let Some(chroot) = &self.chroot {
@@ -108,7 +111,7 @@ impl Keeper {
         Ok(Live { client, events, reconnected: false, follower: None })
     }
 
-    /// The task that lives as long as the store.
+    /// Background task that runs for the lifetime of the store.
     pub(super) async fn keep(self: Arc<Self>) {
         loop {
             match poll_fn(|cx| self.follow(cx)).await {
@@ -118,30 +121,31 @@ impl Keeper {
         }
     }
 
-    /// The client (0.11) takes up one-time watches after a reconnection, but not recursive ones.
+    /// Restores the recursive watch. After a reconnection, `zookeeper-client` 0.11 restores one-time watches but not
+    /// recursive ones.
     async fn watch_again(&self, client: &Client) {
         match client.watch("/", AddWatchMode::PersistentRecursive).await {
             Ok(events) => {
                 let mut place = self.live.lock();
                 let Some(live) = &mut *place else { return };
-                // The new watch hears at least what the old one hears from here on. It must be there before the old one
-                // goes, or the client would take both back.
+                // From here on, the new watch receives at least what the old one does. It must exist before the old one
+                // is dropped, or the client library would remove both.
                 live.events = events;
                 live.reconnected = false;
                 self.sizes.forget();
                 self.set(SessionState::Alive);
-                // ZooKeeper does not repeat what was missed.
+                // ZooKeeper does not replay missed events.
                 self.watchers.publish(&[Event::Resync]);
             }
-            // Lost once more: there will be another turn.
+            // The connection was lost again, so the background task will retry.
             Err(error) => {
-                tracing::debug!(servers = self.servers, %error, "no watch yet");
+                tracing::debug!(servers = self.servers, %error, "cannot restore the ZooKeeper watch yet");
                 tokio::time::sleep(WATCH_AGAIN_AFTER).await;
             }
         }
     }
 
-    /// A new session after a lost one.
+    /// Reports the session as lost, and retries until it has a new one.
     async fn replace(&self) {
         tracing::warn!(servers = self.servers, "metadata session lost");
         self.attempts.clear();
@@ -161,7 +165,7 @@ impl Keeper {
         }
         let timeout = live.client.session_timeout();
         *place = Some(live);
-        // Resync is heard only when reads and writes work again.
+        // Publish `Resync` only once reads and writes work again.
         let Session { generation, .. } = self.session.get();
         self.session.set(Session { state: SessionState::Alive, generation: generation + 1, timeout });
         self.watchers.publish(&[Event::Resync]);
@@ -169,7 +173,7 @@ impl Keeper {
         tracing::info!(servers = self.servers, "new metadata session");
     }
 
-    /// Publishes events as they come, until there is something to do.
+    /// Publishes events as they arrive, until the watch must be restored or the session replaced.
     fn follow(&self, cx: &mut Context<'_>) -> Poll<Turn> {
         let mut place = self.live.lock();
         if let Some(live) = &mut *place {
@@ -183,10 +187,10 @@ impl Keeper {
         }
     }
 
-    /// Publishes what has arrived.
+    /// Publishes the events that have already arrived.
     fn drain(&self, place: &mut Option<Live>) {
         while let Some(live) = place {
-            // Whoever drains must leave the follower's waker behind: the channel knows only one.
+            // The channel stores only one waker, so every caller must register the background task's waker.
             let waker = live.follower.clone().unwrap_or_else(|| Waker::noop().clone());
             let Poll::Ready(event) = pin!(live.events.changed()).poll(&mut Context::from_waker(&waker)) else {
                 return;
@@ -214,7 +218,8 @@ impl Keeper {
             EventType::NodeCreated => self.watchers.publish(&with_parent(Event::Created { path: path.clone() })),
             EventType::NodeDeleted => self.watchers.publish(&with_parent(Event::Deleted { path: path.clone() })),
             EventType::NodeDataChanged => self.watchers.publish(&[Event::Modified { path }]),
-            // A recursive watch does not tell it; the birth or death of the child does.
+            // A recursive watch does not report changed children. That event is derived from the child's creation or
+            // deletion.
             EventType::NodeChildrenChanged | EventType::Session => {}
         }
     }
@@ -225,7 +230,7 @@ impl Keeper {
         self.session.set(Session { state, ..session });
     }
 
-    /// The session to send a request in.
+    /// Returns the client of the current session.
     pub(super) fn client(&self) -> Result<Client, MetadataError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(MetadataError::Closed);
@@ -237,14 +242,14 @@ impl Keeper {
     }
 
     pub(super) fn watch(&self, prefix: &str) -> Watch {
-        // The event of a write arrives before its answer. So what has been acknowledged by now is published before the
-        // new watch is there, which hears only what comes.
+        // The event of a write arrives before its response. Draining first therefore publishes all acknowledged writes
+        // before the new watch exists, and the watch receives only later changes.
         let mut place = self.live.lock();
         self.drain(&mut place);
         self.watchers.watch(prefix)
     }
 
-    /// Lets go of the session, which then ends in the background.
+    /// Marks the store as closed and releases the session, which then ends in the background.
     pub(super) fn end(&self) -> Option<Client> {
         self.closed.store(true, Ordering::Release);
         let live = self.live.lock().take();
@@ -256,7 +261,7 @@ impl Keeper {
     pub(super) async fn close(&self) {
         if let Some(client) = self.end() {
             let mut state = client.state_watcher();
-            // The session is closed when nobody can use it any more.
+            // The library closes the session when its last client handle is dropped.
             drop(client);
             let closed = async { while !state.changed().await.is_terminated() {} };
             if tokio::time::timeout(CLOSE_WITHIN, closed).await.is_err() {

@@ -1,8 +1,8 @@
-//! How large a value may be: what this side and the servers both take.
+//! Limits the size of a value to what both this client and the ZooKeeper servers accept.
 //!
-//! A server answers a packet that is too large for it by closing the connection, which breaks every other request of the session, and
-//! would do so again each time. So what not every server takes is tried beforehand, in a session of its own, with a request that
-//! changes nothing.
+//! A server responds to an oversized packet by closing the connection. That fails every other request of the session,
+//! and would happen again on each retry. A size above the default limit is therefore probed first, in a separate
+//! session and with a request that changes nothing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,31 +16,32 @@ use super::requests::is_unanswered;
 use super::way::Way;
 use crate::{ConnectOptions, MetadataError, path};
 
-/// What one packet may hold by ZooKeeper's default for `jute.maxbuffer`: every server takes as much.
+/// ZooKeeper's default for `jute.maxbuffer`, in bytes. Every server accepts packets of this size.
 const EVERY_SERVER_TAKES: usize = 0xf_ffff;
 
-/// What surrounds a value in its packet, at most.
+/// Upper bound of the bytes that a packet needs in addition to its value.
 const AROUND: usize = 256 + path::MAX_PATH_BYTES;
 
-/// Packets are tried in steps of this size, so that a value that grows is not tried each time.
+/// Probe sizes are rounded up to a multiple of this, so that a growing value is not probed on every write.
 const STEP: usize = 1 << 20;
 
-/// Servers that did not take a packet are tried again after so long: they may have got another limit.
+/// A rejected size is probed again after this long, because the servers' limit may have been changed.
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// No such node is there, so that writing it has no effect.
+/// Path of the probe. No such node exists, so writing it has no effect.
 const NOWHERE: &str = "/hulse-size-trial";
-/// Of the packet that writes it: kind and number of the request, lengths of path and value, version.
+/// Bytes of a probe packet other than its value: request type and id, lengths of path and value, version, and the path.
 const AROUND_TRIAL: usize = 20 + NOWHERE.len();
 
+/// The known packet size limits of the client and the servers.
 pub(super) struct Sizes {
     way: Arc<Way>,
-    /// What a packet may hold on this side: `jute.maxbuffer`.
+    /// This client's packet size limit (`jute.maxbuffer`).
     ours: usize,
     within: Duration,
-    /// Largest packet that the present server has proven to take.
+    /// The largest packet that the current server is known to accept.
     taken: AtomicUsize,
-    /// The smallest packet that was not taken, and when. Whoever tries holds it.
+    /// The smallest packet that was rejected, and when. The lock is held during a probe.
     refused: Mutex<Option<(usize, Instant)>>,
 }
 
@@ -55,17 +56,17 @@ impl Sizes {
         }
     }
 
-    /// Whether the value fits only where servers have a higher limit than by default.
+    /// Returns whether a value of this size needs servers with a higher limit than the default.
     pub(super) fn is_unusual(size: usize) -> bool {
         size + AROUND > EVERY_SERVER_TAKES
     }
 
-    /// The connection leads to another server now.
+    /// Forgets the probed limit, because the connection may now lead to another server.
     pub(super) fn forget(&self) {
         self.taken.store(EVERY_SERVER_TAKES, Ordering::Release);
     }
 
-    /// Refuses a value that would cost the connection.
+    /// Rejects a value that would make the server close the connection.
     pub(super) async fn check(&self, path: &str, size: usize) -> Result<(), MetadataError> {
         let too_large = |packet: usize, way_out| {
             let limit = packet.saturating_sub(AROUND);
@@ -79,7 +80,7 @@ impl Sizes {
         }
         let packet = (size + AROUND).next_multiple_of(STEP).min(self.ours);
         let mut refused = self.refused.lock().await;
-        // Somebody else may have tried meanwhile.
+        // Another call may have probed while this one waited for the lock.
         let is_taken = packet <= self.taken.load(Ordering::Acquire);
         let is_refused = refused.is_some_and(|(least, at)| packet >= least && at.elapsed() < TRY_AGAIN_AFTER);
         if is_taken || (!is_refused && self.is_taken(packet).await?) {
@@ -89,7 +90,7 @@ impl Sizes {
         if !is_refused {
             *refused = Some((packet, Instant::now()));
         }
-        let way_out = "; the ZooKeeper servers close the connection on larger ones: raise their `jute.maxbuffer`, with Pulsar it is 10485760";
+        let way_out = "; the ZooKeeper servers close the connection on larger values: raise their `jute.maxbuffer` (Pulsar uses 10485760)";
         too_large(self.taken.load(Ordering::Acquire), way_out)
     }
 
@@ -97,11 +98,11 @@ impl Sizes {
         let trial = async {
             let client = self.way.session(self.within).await?;
             let value = vec![0; packet - AROUND_TRIAL];
-            // Once more, in case that the connection was lost for another reason.
+            // Try twice, in case the connection was lost for another reason.
             for _ in 0..2 {
                 match client.set_data(NOWHERE, &value, Some(i32::MAX)).await {
                     Err(error) if is_unanswered(&error) => drop(client.check_stat("/").await?),
-                    // An answer, whichever: it was read.
+                    // Any response shows that the server read the packet.
                     _ => return Ok(true),
                 }
             }

@@ -1,8 +1,9 @@
-//! TLS to one ZooKeeper server, behind a port on loopback that the client library dials.
+//! A TLS tunnel to one ZooKeeper server, behind a loopback port to which the client library connects.
 //!
-//! The library takes no socket from outside, and its own TLS brings a second cryptographic library, in C, into every build. This way
-//! certificates are checked and renewed as everywhere else. Who gets through is believed for our certificate, so only sockets of our own
-//! user do, who can read its key anyway.
+//! The library cannot be given a socket, and its own TLS support would add a second cryptographic library, written in
+//! C, to every build. With the tunnel, certificates are verified and reloaded as everywhere else in Hulse. Any
+//! connection through the tunnel is authenticated by this process's client certificate, so the tunnel accepts only
+//! sockets of the same operating system user, who can read the private key anyway.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,10 +19,11 @@ use tokio::time::{sleep, timeout};
 use crate::secured::dial;
 
 const DIAL_WITHIN: Duration = Duration::from_secs(10);
-/// When the process has no descriptor left.
+/// Delay after a failed `accept`, as when the process is out of file descriptors.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// Takes connections until it is dropped. Those that it has last as long as their two ends, so that a session can still say goodbye.
+/// Accepts connections until it is dropped. Established connections stay open until either end closes, so that a
+/// session can still be closed cleanly.
 pub(super) struct Tunnel {
     pub(super) entrance: SocketAddr,
     far_end: Arc<FarEnd>,
@@ -42,7 +44,7 @@ impl Tunnel {
         Ok(Tunnel { entrance, accepting: tokio::spawn(accept(listener, far_end.clone())), far_end })
     }
 
-    /// What went wrong with the last connection, of which the library only sees that it was closed.
+    /// Returns why the last connection failed. The client library sees only that the connection was closed.
     pub(super) fn failure(&self) -> Option<String> {
         self.far_end.failure.lock().clone()
     }
@@ -60,7 +62,7 @@ async fn accept(listener: TcpListener, far_end: Arc<FarEnd>) {
             sleep(ACCEPT_AGAIN_AFTER).await;
             continue;
         };
-        // One at a time: strangers hold nothing but a place in the system's queue.
+        // Connections are checked one at a time, so untrusted clients occupy only the kernel's accept queue.
         match check_is_ours(&near).await {
             Ok(()) => drop(tokio::spawn(far_end.clone().carry(near))),
             Err(error) => far_end.note(&error),
@@ -74,7 +76,7 @@ impl FarEnd {
             near.set_nodelay(true)?;
             let mut far = timeout(DIAL_WITHIN, dial(&self.tls, &self.server, None)).await??;
             let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), tokio::io::split(&mut far));
-            // Either end is the end of both: a server that is cut off would never close its half.
+            // The end of either direction closes both, because an unreachable server would never close its half.
             tokio::select! {
                 sent = tokio::io::copy(&mut from_near, &mut to_far) => sent,
                 received = tokio::io::copy(&mut from_far, &mut to_near) => received,
@@ -89,7 +91,7 @@ impl FarEnd {
     fn note(&self, error: &io::Error) {
         let failure = format!("TLS to {}: {error}", self.server);
         if self.failure.lock().replace(failure.clone()) != Some(failure) {
-            tracing::info!(server = self.server, %error, "no connection to ZooKeeper over TLS");
+            tracing::info!(server = self.server, %error, "TLS connection to ZooKeeper failed");
         }
     }
 }
@@ -99,11 +101,12 @@ async fn check_is_ours(near: &TcpStream) -> io::Result<()> {
     let sockets = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/self/net/tcp")).await??;
     match (owner(&sockets, here, there), owner(&sockets, there, here)) {
         (Some(we), Some(they)) if we == they => Ok(()),
-        _ => Err(io::Error::other("a connection to the local end is not known to be of this user")),
+        _ => Err(io::Error::other("cannot verify that a connection to the local TLS tunnel belongs to this operating system user")),
     }
 }
 
-/// The user of a socket in the system's table. One that is not established any more is shown as root's, whoever had it.
+/// Returns the uid of an established socket from the kernel's TCP table. Other states are ignored, because such sockets
+/// are listed as root's whoever owned them.
 fn owner(sockets: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
     const ESTABLISHED: &str = "01";
     let spelled = |address| match address {
@@ -111,7 +114,7 @@ fn owner(sockets: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
         SocketAddr::V6(_) => None,
     };
     let row = format!(": {} {} {ESTABLISHED} ", spelled(from)?, spelled(to)?);
-    // Behind the queues, the timer and the retransmissions.
+    // The uid follows the columns for the queues, the timer and the retransmissions.
     sockets.split_once(&row)?.1.split_whitespace().nth(3)
 }
 

@@ -1,4 +1,4 @@
-//! The way to the servers: in clear or over TLS, as whom, and for whom new nodes are.
+//! Opens ZooKeeper sessions: chooses plaintext or TLS, supplies the credentials, and sets the ACL of new nodes.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::secured::Login;
 use crate::{ConnectError, ConnectOptions};
 
 pub(super) struct Way {
-    /// The servers, or the entrances of the tunnels to them.
+    /// The connection string: the servers, or the local addresses of the tunnels to them.
     dialled: String,
     tunnels: Vec<Tunnel>,
     config: Config,
@@ -23,8 +23,7 @@ impl Way {
         config.private_nodes |= options.private_nodes;
         if config.private_nodes && !config.is_somebody() {
             return Err(ConnectError::Unprotected(
-                "zkEnableSecurity keeps nodes for whoever has made them, but ZooKeeper is not told who that is: name a login or a \
-                 certificate in the file of metadataStoreConfigPath",
+                "zkEnableSecurity restricts nodes to their creator, but no ZooKeeper credentials are configured: set a login or a client certificate in the file named by metadataStoreConfigPath",
             ));
         }
         let Some(tls) = config.tls.clone().map(ClientTls::new).transpose()? else {
@@ -38,7 +37,7 @@ impl Way {
         Ok(Way { dialled: entrances.join(","), tunnels, config })
     }
 
-    /// One try with each server.
+    /// Opens a session, trying each server once.
     pub(super) async fn session(&self, timeout: Duration) -> Result<Client, ZkError> {
         let mut connector = Client::connector().with_session_timeout(timeout).with_fail_eagerly();
         if let Some(Login { user, password }) = &self.config.digest {
@@ -54,7 +53,7 @@ impl Way {
         mode.with_acls(if self.config.private_nodes { Acls::creator_all() } else { Acls::anyone_all() })
     }
 
-    /// Why no server gave a session.
+    /// Returns why no session could be opened on any server.
     pub(super) fn obstacle(&self) -> String {
         self.tunnels.iter().find_map(Tunnel::failure).unwrap_or_else(|| "no server can be reached".to_owned())
     }

@@ -1,4 +1,4 @@
-//! What the tests of the stores share.
+//! Helpers shared by the tests of the stores.
 
 #![allow(dead_code, reason = "not every test uses all of it")]
 
@@ -31,7 +31,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// The result of a future that must not wait for anything, as inline stores promise.
+/// Returns the result of a future that must be ready at once, as inline stores guarantee.
 pub(crate) fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
@@ -39,7 +39,7 @@ pub(crate) fn now<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// A clock that ticks with every question.
+/// Returns a clock that advances by one millisecond each time it is read.
 pub(crate) fn clock() -> Clock {
     let ticks = AtomicU64::new(1_000);
     Arc::new(move || ticks.fetch_add(1, Ordering::Relaxed))

@@ -1,4 +1,4 @@
-//! Servers that die, stop and forget.
+//! Tests with servers that are killed, are paused, or compact their history.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -34,14 +34,15 @@ fn a_killed_server_has_kept_everything_and_is_found_again() {
         }
         let mut watch = store.watch("/a");
         server.kill();
-        // Whatever becomes of it must be told, and truly.
+        // The result of this write must be reported truthfully, whatever it is.
         let meanwhile = tokio::spawn({
             let store = store.clone();
             async move { store.put("/a/meanwhile", value("x"), Expected::Absent).await }
         });
         server.start_again().await;
         let meanwhile = meanwhile.await.unwrap();
-        // A witness of its own, since the session may end (if the restart took longer than it lasts) and come back.
+        // Verify through a separate connection, because the store's session expires if the restart takes longer than
+        // its timeout.
         let witness = connect(&server.address(), &options()).await.unwrap();
         let names = witness.children("/a").await.unwrap();
         assert!((0..20).all(|number| names.contains(&number.to_string())), "{names:?}");
@@ -50,7 +51,7 @@ fn a_killed_server_has_kept_everything_and_is_found_again() {
             (Err(error), true) => assert!(error.is_outcome_unknown(), "{error}"),
             (Err(_), false) => {}
         }
-        // Whatever was missed was made up for by a new start.
+        // The watch must work again after the restart.
         loop {
             until(async || store.put("/a/heard", value("x"), Expected::Any).await.is_ok()).await;
             let event = watch.next().await.expect("the watch goes on");
@@ -93,7 +94,7 @@ fn a_server_that_stops_for_longer_than_the_session_ends_it() {
     });
 }
 
-/// What others did while the connection was down is heard in its order, or the watch is told to start over.
+/// Changes that other clients make while the connection is down arrive in order, or the watch receives `Resync`.
 #[test]
 fn a_watch_misses_nothing_silently() {
     on_every_server(async |server: Server| {
@@ -143,7 +144,7 @@ fn a_watch_whose_revision_is_compacted_starts_over() {
         for number in 0..10 {
             others.put("/a/others", value(&number.to_string()), Expected::Any).await.unwrap();
         }
-        // Of more than ten revisions, all but the last few are forgotten.
+        // There are more than ten revisions, so this discards all but the last few.
         compact(&server, 10);
         remote.proxy.set(Weather::Fine);
         while watch.next().await.expect("the watch goes on") != Event::Resync {}
@@ -152,7 +153,7 @@ fn a_watch_whose_revision_is_compacted_starts_over() {
     }));
 }
 
-/// Through etcd's JSON door.
+/// Compacts etcd's history up to `revision` through its JSON gateway.
 fn compact(server: &Server, revision: i64) {
     let body = format!(r#"{{"revision":"{revision}","physical":true}}"#);
     let mut stream = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
@@ -163,7 +164,7 @@ fn compact(server: &Server, revision: i64) {
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
-/// Nothing hangs, and what certainly did not happen may be tried again.
+/// No call hangs, and a call that certainly had no effect is reported as retryable.
 #[test]
 fn calls_end_in_time_while_a_server_cannot_be_reached() {
     on_every_server(async |mut server: Server| {
@@ -173,7 +174,7 @@ fn calls_end_in_time_while_a_server_cannot_be_reached() {
             ..options()
         };
         let store = connect(&server.address(), &patient).await.unwrap();
-        // A server that has just started may take longer than a call may.
+        // A server that has just started may take longer than the operation timeout.
         until(async || store.put("/a", value("x"), Expected::Any).await.is_ok()).await;
         server.kill();
         let reads =

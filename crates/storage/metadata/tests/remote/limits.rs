@@ -1,4 +1,4 @@
-//! What the servers do not take.
+//! Tests of the servers' limits on the size of values and listings.
 
 use std::time::Duration;
 
@@ -17,23 +17,24 @@ fn values_beyond_the_servers_limit_are_refused_as_such() {
         for size in [2 << 20, 5 << 20, 9 << 20] {
             let refused = store.put("/a", Bytes::from(vec![0; size]), Expected::Any).await;
             assert!(matches!(refused, Err(MetadataError::TooLarge { .. })), "{size}: {refused:?}");
-            // Beyond that nothing on etcd's side helps.
+            // Above `MAX_VALUE_BYTES`, no setting of etcd helps, so the error has no hint.
             let refused = refused.unwrap_err().to_string();
             assert!(size > MAX_VALUE_BYTES || refused.contains("raise"), "{refused}");
         }
-        // And the connection has survived it.
+        // The connection must have survived the rejections.
         assert_eq!(store.get("/a").await.unwrap().unwrap().value, value("x"));
         assert_eq!(watch.try_next(), None);
         store.close().await;
     });
 }
 
-/// As Pulsar starts its own.
+/// The server runs with the `jute.maxbuffer` that Pulsar's scripts set.
 #[test]
 fn large_values_are_written_where_zookeeper_takes_them() {
     let Some(server) = Server::start_with(Kind::ZooKeeper, &["-Djute.maxbuffer=10485760"]) else { return };
     run(within(async {
-        // The client takes a connection for lost that is silent for two fifths of it, also while it sends.
+        // The client treats a connection as lost after two fifths of the session timeout without a response, even while
+        // it is sending.
         let options = || ConnectOptions { session_timeout: Duration::from_secs(30), ..options() };
         let store = connect(&server.address(), &options()).await.unwrap();
         let large = Bytes::from(vec![b'x'; 9 << 20]);
@@ -44,7 +45,7 @@ fn large_values_are_written_where_zookeeper_takes_them() {
         let refused = store.put("/a", Bytes::from(vec![0; 10 << 20]), Expected::Any).await.unwrap_err().to_string();
         assert!(refused.contains("raise `jute.maxbuffer` here"), "{refused}");
         store.close().await;
-        // A lower limit on this side counts, too.
+        // A lower limit in the client applies too.
         let store =
             connect(&server.address(), &ConnectOptions { max_packet_bytes: 3 << 20, ..options() }).await.unwrap();
         let refused = store.put("/a", large, Expected::Any).await;

@@ -1,5 +1,5 @@
-//! The stores behind a network, on real servers: every rule of the trait, and what becomes of sessions, watches and
-//! writes when servers die, stop, or cannot be reached.
+//! Tests of the ZooKeeper and etcd backends against real servers: the conformance suite, and the behaviour of sessions,
+//! watches and writes when servers are killed, paused or unreachable.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code outside of test functions")]
 
@@ -19,12 +19,13 @@ use parking_lot::Mutex;
 use servers::proxy::Proxy;
 use servers::{Kind, Server};
 
-/// Longer than any step of a test takes; what hangs fails.
+/// Timeout of any test step. It is long enough that only a hang exceeds it.
 const WITHIN: Duration = Duration::from_secs(40);
 
 fn options() -> ConnectOptions {
     ConnectOptions {
-        // ZooKeeper's client takes a connection for lost that is silent for two fifths of it, as during a slow sync.
+        // ZooKeeper's client treats a connection as lost after two fifths of this without a response, as during a slow
+        // fsync.
         session_timeout: Duration::from_secs(6),
         operation_timeout: Duration::from_secs(20),
         connect_deadline: Duration::from_secs(30),
@@ -32,7 +33,7 @@ fn options() -> ConnectOptions {
     }
 }
 
-/// One store behind a network that can be cut.
+/// A store connected through a proxy that can cut the network.
 struct Remote {
     proxy: Proxy,
     address: Address,
@@ -40,7 +41,7 @@ struct Remote {
 }
 
 impl Remote {
-    /// In a tree of its own, where the server can give it one.
+    /// Connects through a new proxy, in a chroot of its own if the server supports that.
     async fn new(server: &Server, chroot: &str) -> Remote {
         let proxy = Proxy::to(server.port()).await;
         let mut address = server.address_through(proxy.port);
@@ -51,7 +52,7 @@ impl Remote {
         Remote { proxy, address, store: Mutex::new(Some(store)) }
     }
 
-    /// The same tree, past the weather.
+    /// Returns the address of the same tree without the proxy.
     fn direct(&self, server: &Server) -> Address {
         match (&self.address, server.address()) {
             (Address::ZooKeeper { chroot, .. }, Address::ZooKeeper { servers, .. }) => {
@@ -73,7 +74,7 @@ impl Remote {
     }
 }
 
-/// Runs a test against a server of each kind, one after the other; nothing in it may hang.
+/// Runs a test against a ZooKeeper server and then an etcd server, with a timeout.
 fn on_every_server(test: impl AsyncFn(Server)) {
     for kind in [Kind::ZooKeeper, Kind::Etcd] {
         if let Some(server) = Server::start(kind) {
@@ -84,14 +85,14 @@ fn on_every_server(test: impl AsyncFn(Server)) {
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(WITHIN, future).await.expect("it hangs")
+    tokio::time::timeout(WITHIN, future).await.expect("the test step timed out")
 }
 
 fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Until a condition holds, as seen in a store.
+/// Polls until the condition holds.
 async fn until(mut holds: impl AsyncFnMut() -> bool) {
     while !holds().await {
         tokio::time::sleep(Duration::from_millis(10)).await;

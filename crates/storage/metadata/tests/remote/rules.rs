@@ -1,4 +1,4 @@
-//! Every rule of the trait.
+//! Runs the conformance suite against ZooKeeper and etcd.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ fn every_rule(kind: Kind) {
     });
 }
 
-/// Rules begin with an empty tree; etcd has no chroot to give each its own.
+/// Empties the tree for the next rule. This is needed on etcd, which has no chroot to isolate the rules.
 async fn clear(remote: &Remote) {
     remote.store().close().await;
     if let Address::Etcd { .. } = remote.address {

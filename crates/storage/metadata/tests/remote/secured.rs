@@ -1,4 +1,4 @@
-//! Servers that want TLS, certificates and passwords.
+//! Tests with servers that require TLS, client certificates (mTLS) or passwords.
 
 use std::process::Command;
 
@@ -7,7 +7,8 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use super::*;
 
-/// `ca.pem` has signed `server.pem` and `client.pem`, each with its key; `others.pem` is another authority.
+/// A directory of certificates. `ca.pem` has signed `server.pem` and `client.pem`, which both include their private
+/// key. `others.pem` is an unrelated certificate authority.
 struct Files(tempfile::TempDir);
 
 impl Files {
@@ -30,7 +31,7 @@ impl Files {
         files
     }
 
-    /// `~` is the folder.
+    /// Replaces `~` with the path of the directory.
     fn filled(&self, text: &str) -> String {
         text.replace('~', self.0.path().to_str().unwrap())
     }
@@ -65,13 +66,13 @@ impl Files {
         store
     }
 
-    /// At once, with these words.
+    /// Asserts that connecting fails with an error that contains `expected`.
     async fn is_refused(&self, address: &Address, config: &str, expected: &str) {
         let error = self.connect(address, config, 30).await.err().expect(config).to_string();
         assert!(error.contains(expected), "{config}: {error}");
     }
 
-    /// Returns why.
+    /// Asserts that no session is established before the deadline, and returns the reason.
     async fn reaches_nobody(&self, address: &Address, config: &str) -> String {
         match self.connect(address, config, 2).await.err() {
             Some(ConnectError::Unreachable { reason, .. }) => reason,
@@ -93,7 +94,7 @@ fn etcd_is_reached_over_tls() {
     let arguments = "--cert-file ~/server.pem --key-file ~/server.pem --trusted-ca-file ~/ca.pem --client-cert-auth \
                      --listen-client-urls https://127.0.0.1:PORT";
     let Some(server) = files.server(Kind::Etcd, arguments) else { return };
-    // The first of them does not listen.
+    // Nothing listens on the first endpoint.
     let address = format!("etcd:https://127.0.0.1:{},https://127.0.0.1:{}", servers::free_port(), server.port());
     let address: Address = address.parse().unwrap();
     let trusting = "useTls: true\ntlsTrustCertsFilePath: ~/ca.pem\n";
@@ -129,7 +130,7 @@ fn etcd_is_told_a_password_whenever_it_asks() {
         files.is_refused(&address, "", "user name is empty").await;
         files.is_refused(&address, "user: hulse\npassword: guess", "authentication failed").await;
         files.is_refused(&address, "user: guest\npassword: guest", "permission denied").await;
-        // Ends every token.
+        // This invalidates every token.
         ["--user=root:root auth disable", "auth enable"].into_iter().for_each(order);
         within(works(&*store)).await;
         server.kill();
@@ -191,6 +192,6 @@ fn nodes_of_zookeeper_are_only_for_who_logs_in_as_their_maker() {
             maker.delete_recursive("/a").await.unwrap();
         }
         files.is_refused(&address, &format!("{sasl}zookeeper.sasl.clientconfig=Wrong"), "authentication failed").await;
-        files.is_refused(&address, "zkEnableSecurity=true", "not told who that is").await;
+        files.is_refused(&address, "zkEnableSecurity=true", "no ZooKeeper credentials are configured").await;
     });
 }

@@ -1,4 +1,5 @@
-//! Writes whose connection breaks: nothing that happened is told as failed, and what can be proved is told.
+//! Tests of writes whose connection breaks. A write that took effect is never reported as failed, and success is
+//! reported whenever it can be proved.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use crate::remote::servers::proxy::{Proxy, Weather};
 use crate::remote::servers::{Kind, Server};
 use crate::remote::{Remote, options, run, until, value, within};
 
-/// One write of each sort, on paths of its own.
+/// The kinds of write under test. Each uses its own paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Write {
     Replace,
@@ -21,7 +22,7 @@ enum Write {
     DeleteAny,
 }
 
-/// What lost answers, and lost requests, amount to.
+/// For each kind of write, the reported outcome when the response is lost and when the request is lost.
 const TABLE: [(Write, &str, &str); 7] = [
     (Write::Replace, "unknown", "done"),
     (Write::Overwrite, "unknown", "unknown"),
@@ -61,7 +62,8 @@ impl Write {
         }
     }
 
-    /// A number is taken before its node is added; on etcd by a transaction of its own.
+    /// Returns whether the write has had any effect. A sequence number is taken before its node is added, on etcd in a
+    /// separate transaction.
     async fn has_begun(self, store: &dyn MetadataStore, round: &str) -> bool {
         let parent = self.path(round);
         let parent = store.get(parent.strip_suffix("/node").unwrap()).await.unwrap();
@@ -92,9 +94,9 @@ async fn check(kind: Kind, server: &Server, weather: Weather, round: &str) {
     let witness = connect(&remote.direct(server), &options()).await.unwrap();
     for (write, without_answers, without_requests) in TABLE {
         let expected = match weather {
-            // Where the number is lost, another one can be taken.
+            // If the response with the sequence number is lost, another number can be taken.
             _ if write == Write::CreateNumbered && kind == Kind::Etcd => "done",
-            // It names the revision that it has seen.
+            // The deletion is conditional on the last revision seen, so it can be sent again.
             Weather::NoRequests if write == Write::DeleteAny && kind == Kind::Etcd => "done",
             Weather::NoAnswers => without_answers,
             _ => without_requests,
@@ -120,8 +122,8 @@ async fn check(kind: Kind, server: &Server, weather: Weather, round: &str) {
     }
 }
 
-/// Writers that append their own words to one node, each through a network that is cut again and again: in the end it
-/// holds every word that was said to be written once, and none that was said not to be.
+/// Several writers append unique words to one node while their connections are cut repeatedly. In the end, the node
+/// must contain every word reported as written exactly once, and none that was reported as failed.
 async fn check_appending(server: &Server) {
     const WRITERS: usize = 3;
     const WORDS: usize = 40;
@@ -136,7 +138,7 @@ async fn check_appending(server: &Server) {
     let writers: Vec<_> =
         (0..WRITERS).map(|writer| tokio::spawn(append(remotes[writer].store(), writer, WORDS))).collect();
     for cut in 0..CUTS {
-        // After some progress, wherever the others are just then.
+        // Cut after some progress, at whatever point the writers have reached.
         let progress = witness.get("/list").await.unwrap().unwrap().stat.version + 5;
         until(async || {
             let version = witness.get("/list").await.unwrap().unwrap().stat.version;
@@ -166,13 +168,13 @@ async fn check_appending(server: &Server) {
     }
 }
 
-/// What became of each word.
+/// Appends `words` words, and returns the reported outcome of each attempt.
 async fn append(store: Arc<dyn MetadataStore>, writer: usize, words: usize) -> Vec<(String, &'static str)> {
     let mut results = Vec::new();
     for number in 0..words {
         let mut again = 0;
         loop {
-            // Each try has a word of its own.
+            // Each attempt uses a different word.
             let word = format!("{writer}-{number}-{again}");
             again += 1;
             let Ok(Some(node)) = store.get("/list").await else {
@@ -190,7 +192,8 @@ async fn append(store: Arc<dyn MetadataStore>, writer: usize, words: usize) -> V
     results
 }
 
-/// By then its lock may be another holder's. ZooKeeper keeps the requests of a session in order, and drops those of a lost one.
+/// When a delayed deletion arrives, the lock node may belong to another holder. Only etcd needs this test: ZooKeeper
+/// keeps the requests of a session in order, and drops those of a lost session.
 #[test]
 fn a_late_deletion_spares_what_came_after_the_node() {
     let Some(server) = Server::start(Kind::Etcd) else { return };
@@ -210,7 +213,7 @@ fn a_late_deletion_spares_what_came_after_the_node() {
         others.delete("/locks/a", Expected::Any).await.unwrap();
         others.create("/locks/a", value("theirs"), CreateMode::Ephemeral).await.unwrap();
         proxy.set(Weather::Fine);
-        // What was late has arrived before this.
+        // The delayed request reaches the server before this write.
         until(async || store.put("/after", value(""), Expected::Any).await.is_ok()).await;
         assert_eq!(others.get("/locks/a").await.unwrap().unwrap().value, value("theirs"));
     }));

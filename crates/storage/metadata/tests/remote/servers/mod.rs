@@ -1,7 +1,8 @@
-//! Real servers for the tests of the remote stores: ZooKeeper and etcd as Debian packages them (`zookeeper`,
-//! `etcd-server`), each with a folder and ports of its own, killed when dropped.
+//! Runs real servers for the tests of the remote stores: ZooKeeper and etcd as Debian packages them (`zookeeper`,
+//! `etcd-server`). Each has its own directory and ports, and is killed when dropped.
 //!
-//! A machine without them skips the tests and says so, unless `HULSE_TEST_ALL_SERVERS` is set, as in CI.
+//! If a server is not installed, its tests are skipped with a message, unless `HULSE_TEST_ALL_SERVERS` is set, as it is
+//! in CI.
 
 pub(crate) mod proxy;
 
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant};
 use metadata::Address;
 use tempfile::TempDir;
 
-/// Its manifest names the others.
+/// The manifest of this jar lists the other jars that ZooKeeper needs.
 const ZOOKEEPER_JAR: &str = "/usr/share/java/zookeeper.jar";
 const START_WITHIN: Duration = Duration::from_secs(60);
 
@@ -29,19 +30,20 @@ pub(crate) struct Server {
     kind: Kind,
     folder: TempDir,
     port: u16,
-    /// etcd's, for other members; unused.
+    /// etcd's port for other cluster members. Nothing connects to it.
     peer_port: u16,
     more: Vec<String>,
     process: Child,
 }
 
 impl Server {
-    /// A fresh server, or nothing where there is none installed and none is demanded.
+    /// Starts a fresh server. Returns `None` if it is not installed and `HULSE_TEST_ALL_SERVERS` is not set.
     pub(crate) fn start(kind: Kind) -> Option<Server> {
         Server::start_with(kind, &[])
     }
 
-    /// `more`: arguments of its JVM, or of etcd; `PORT` in them is that for clients. ZooKeeper with a key store speaks only TLS there.
+    /// Starts a server with additional arguments for the JVM or for etcd, in which `PORT` stands for the client port. A
+    /// ZooKeeper server with a key store accepts only TLS on that port.
     pub(crate) fn start_with(kind: Kind, more: &[&str]) -> Option<Server> {
         if !installed(kind) {
             assert!(
@@ -68,7 +70,7 @@ impl Server {
         self.address_through(self.port)
     }
 
-    /// The address when it is reached through something that listens on `port`.
+    /// Returns the address for reaching the server through a proxy that listens on `port`.
     pub(crate) fn address_through(&self, port: u16) -> Address {
         match self.kind {
             Kind::ZooKeeper => format!("zk:127.0.0.1:{port}").parse().unwrap(),
@@ -76,13 +78,13 @@ impl Server {
         }
     }
 
-    /// As a power failure would.
+    /// Kills the process with `SIGKILL`, as a stand-in for a power failure.
     pub(crate) fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
     }
 
-    /// On the same data and port, after [`Server::kill`].
+    /// Restarts the server with the same data and port after [`Server::kill`].
     pub(crate) async fn start_again(&mut self) {
         self.process = spawn(self.kind, self.folder.path(), self.port, self.peer_port, &self.more);
         while !self.listens() {
@@ -123,7 +125,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may be dead already.
+        // The process may have been killed already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -137,7 +139,7 @@ fn spawn(kind: Kind, folder: &Path, port: u16, peer_port: u16, more: &[String]) 
             let is_secure = more.iter().any(|argument| argument.contains("keyStore"));
             let client = if is_secure { "secureClient" } else { "client" };
             let lines = [
-                // Sessions last from two ticks on.
+                // The minimum session timeout is two ticks.
                 "tickTime=200".into(),
                 "maxSessionTimeout=30000".into(),
                 format!("dataDir={}", data.display()),
@@ -148,14 +150,14 @@ fn spawn(kind: Kind, folder: &Path, port: u16, peer_port: u16, more: &[String]) 
             ];
             std::fs::write(&config, lines.join("\n")).unwrap();
             let mut java = Command::new("java");
-            // Quick to start rather than quick for long.
+            // Tune the JVM for a fast start rather than for peak speed.
             java.args([
                 "-Xmx128m",
                 "-Xshare:auto",
                 "-XX:TieredStopAtLevel=1",
                 "-XX:+UseSerialGC",
                 "-cp",
-                // TLS needs one that its manifest leaves out.
+                // TLS needs a jar that the manifest omits.
                 &format!("{ZOOKEEPER_JAR}:/usr/share/java/netty-codec.jar"),
             ])
             .args(more)
@@ -175,7 +177,7 @@ fn spawn(kind: Kind, folder: &Path, port: u16, peer_port: u16, more: &[String]) 
                 &peer,
                 "--initial-cluster",
                 &format!("default={peer}"),
-                // Leases last at least one and a half elections.
+                // The minimum lease time is 1.5 election timeouts.
                 "--heartbeat-interval",
                 "50",
                 "--election-timeout",
@@ -200,7 +202,8 @@ fn installed(kind: Kind) -> bool {
     }
 }
 
-/// Never the same twice, and below those that the system gives to sockets: it stays free while a server starts, or is down.
+/// Returns a free port, never the same one twice. It is below the kernel's ephemeral port range, so it stays free while
+/// a server starts or is down.
 pub(crate) fn free_port() -> u16 {
     static TRIED: AtomicU32 = AtomicU32::new(0);
     loop {

@@ -1,4 +1,4 @@
-//! A network with weather: a forwarder between a store and its server.
+//! A TCP proxy between a store and its server that injects network faults.
 
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ use tokio::task::JoinHandle;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Weather {
     Fine,
-    /// Requests arrive, answers do not.
+    /// Requests are delivered, but responses are dropped.
     NoAnswers,
-    /// Requests do not arrive.
+    /// Requests are dropped.
     NoRequests,
-    /// Requests arrive when the weather changes.
+    /// Requests are held back until the condition changes.
     LateRequests,
-    /// Connections are cut, and new ones with them.
+    /// Existing connections are closed, and so are new ones.
     Cut,
 }
 
@@ -32,7 +32,7 @@ struct Shared {
     weather: watch::Sender<Weather>,
     /// Counts the cuts, so that a short one is not overlooked.
     cuts: watch::Sender<u64>,
-    /// What did not arrive since the weather changed.
+    /// The bytes dropped since the condition last changed.
     swallowed: Mutex<Vec<u8>>,
     swallowed_more: Notify,
 }
@@ -59,7 +59,7 @@ impl Proxy {
         }
     }
 
-    /// Until something with this text did not arrive.
+    /// Waits until the proxy has dropped data that contains `text`.
     pub(crate) async fn swallows(&self, text: &str) {
         loop {
             let more = self.shared.swallowed_more.notified();
@@ -91,7 +91,7 @@ async fn serve(listener: TcpListener, target: u16, shared: Arc<Shared>) {
         if *shared.weather.borrow() == Weather::Cut {
             continue;
         }
-        // A server that is being killed refuses: the client hears the same.
+        // If the server refuses because it is being killed, the client's connection is closed too.
         let Ok(server) = TcpStream::connect(("127.0.0.1", target)).await else { continue };
         let ((client_in, client_out), (server_in, server_out)) = (client.into_split(), server.into_split());
         tokio::spawn(forward(client_in, server_out, shared.clone(), cuts.clone(), Direction::Requests));
@@ -108,7 +108,7 @@ async fn forward(
 ) {
     let is_cut = async { drop(cuts.changed().await) };
     tokio::select! {
-        // First, so that nothing slips through after a cut.
+        // Check for a cut first, so that no data is forwarded after one.
         biased;
         () = is_cut => {}
         () = pass(from, to, &shared, direction) => {}
