@@ -1,4 +1,5 @@
-//! Asks the linker for a program of which an idle server maps less. It works the same without.
+//! Passes linker options that reduce how much of the binary an idle server maps into memory. The program behaves the
+//! same without them.
 
 use std::env::var;
 use std::process::Command;
@@ -6,7 +7,7 @@ use std::process::Command;
 fn main() -> std::io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
     let is = |name, value| var(name).is_ok_and(|found| found == value);
-    // Other linkers than the toolchain's own may know neither request.
+    // A linker other than the toolchain's default may support neither option.
     let has_other_linker =
         var("RUSTC_LINKER").is_ok() || var("CARGO_ENCODED_RUSTFLAGS").is_ok_and(|flags| flags.contains("link"));
     if !is("PROFILE", "release")
@@ -19,7 +20,7 @@ fn main() -> std::io::Result<()> {
     if glibc() >= Some((2, 36)) {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
-    // The functions that a server runs lie together; `cargo xtask order` lists them.
+    // Place the functions that a server runs next to each other; `cargo xtask order` lists them.
     let rule = |name| format!("*(.text._ZN{name}17h* .text.unlikely._ZN{name}17h*)\n");
     let rules: String = include_str!("order.txt").lines().map(rule).collect();
     let script = format!("{}/order.ld", var("OUT_DIR").expect("cargo sets it"));

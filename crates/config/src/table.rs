@@ -1,4 +1,4 @@
-//! What a table of published keys is made of: types with what is allowed in words, and the table itself.
+//! The building blocks of the key tables: value types that describe their valid input, and the `keys!` macro.
 
 use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs};
 use std::ops::Deref;
@@ -6,7 +6,7 @@ use std::ops::Deref;
 use super::secrets::shown;
 use super::{ConfigError, Source, Values};
 
-/// A type a key may have: how its text is read, and what is allowed, in words.
+/// The type of a configuration value: how it is parsed, and a description of the valid values for error messages.
 pub trait Parse: Sized {
     const EXPECTED: &'static str;
     fn parse(text: &str) -> Option<Self>;
@@ -54,13 +54,13 @@ impl Parse for f64 {
     }
 }
 
-/// A host as others are told it: nothing but its name or address. Empty: not set.
+/// An advertised host: a bare host name or IP address. Empty if it is not set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host(String);
 
 impl Parse for Host {
     const EXPECTED: &'static str =
-        "nothing but a host name or an address, such as pulsar.example.com or 10.0.0.5, without scheme, port or path";
+        "a host name or IP address, such as pulsar.example.com or 10.0.0.5, without scheme, port or path";
     fn parse(text: &str) -> Option<Self> {
         let address = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
         let is_name = |text: &str| text.chars().all(|char| char.is_alphanumeric() || ['-', '.', '_'].contains(&char));
@@ -76,7 +76,8 @@ impl Deref for Host {
 }
 
 impl Host {
-    /// As it stands before a port. `None`: it is not set.
+    /// Returns the host as it is written before a port, with brackets around an IPv6 address. Returns `None` if it is
+    /// not set.
     pub fn before_port(&self) -> Option<String> {
         match &*self.0 {
             "" => None,
@@ -86,7 +87,7 @@ impl Host {
     }
 }
 
-/// An address to listen at.
+/// An IP address to listen on. A host name is resolved when the value is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BindAddress(pub IpAddr);
 
@@ -96,14 +97,14 @@ impl Parse for BindAddress {
         let named = || {
             let addresses: Vec<IpAddr> =
                 (&*Host::parse(text)?, 0).to_socket_addrs().ok()?.map(|found| found.ip()).collect();
-            // Clients that know a name of both kinds try this one first.
+            // Prefer IPv4: clients try it first when a name has both IPv4 and IPv6 addresses.
             addresses.iter().find(|address| address.is_ipv4()).or(addresses.first()).copied()
         };
         text.parse().ok().or_else(named).map(Self)
     }
 }
 
-/// A count of which there is at least one.
+/// A count of at least 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AtLeastOne(pub u32);
 
@@ -114,41 +115,45 @@ impl Parse for AtLeastOne {
     }
 }
 
-/// A share that switches something off at 0 or below.
+/// A fraction of at most 1. A value of 0 or less disables the feature.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Threshold(pub f64);
 
 impl Parse for Threshold {
-    const EXPECTED: &'static str = "a number up to 1, 0 or less for never";
+    const EXPECTED: &'static str = "a number up to 1, 0 or less to disable";
     fn parse(text: &str) -> Option<Self> {
         text.parse().ok().filter(|share: &f64| share.is_finite() && *share <= 1.0).map(Self)
     }
 }
 
-/// A number that may be left out.
+/// A number, or `None` if the value is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Optional(pub Option<u32>);
 
 impl Parse for Optional {
-    const EXPECTED: &'static str = "a whole number from 0 to 4294967295, or nothing";
+    const EXPECTED: &'static str = "a whole number from 0 to 4294967295, or an empty value";
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() { Some(Self(None)) } else { text.parse().ok().map(|number| Self(Some(number))) }
     }
 }
 
-/// A table of keys: `"name" field: type = "default", "unit", "meaning";` each. Makes a struct with the parsed values.
+/// Defines a table of keys and a struct with their parsed values. Each row is `"name" field: type = "default", "unit",
+/// "description";`.
+///
+/// The description is printed by `hulse config explain` and `hulse keys` and goes into `docs/keys.md`, so it must make
+/// sense on its own.
 macro_rules! keys {
     ($(#[$of:meta])* $table:ident; $($name:literal $field:ident: $type:ty = $default:literal, $unit:literal, $meaning:literal;)*) => {
         $(#[$of])*
         #[derive(Clone, Debug)]
         pub struct $table {
             $(#[doc = $meaning] pub $field: $type,)*
-            /// Each key with the text that was parsed at the start; secrets are hidden.
+            /// Each key with the text that was parsed at startup. Secrets are hidden.
             pub runtime: Vec<(&'static str, String)>,
         }
 
         impl $table {
-            /// Reads the keys out of `values`; a key that was not given has its default.
+            /// Parses the keys from `values`. A key that is not set gets its default.
             pub fn parse(values: &$crate::Values) -> Result<Self, $crate::ConfigError> {
                 use $crate::secrets::shown;
                 use $crate::table::{parse_one, text_of};
@@ -158,7 +163,8 @@ macro_rules! keys {
                 })
             }
 
-            /// Reads the keys that `values` has; the others stay. Reading one again could fail: names of hosts are resolved.
+            /// Parses only the keys that are set in `values` and keeps the others. Parsing those again could fail,
+            /// because host names are resolved.
             #[allow(dead_code, reason = "only one table changes while a process runs")]
             pub fn take_over(&mut self, values: &$crate::Values) -> Result<(), $crate::ConfigError> {
                 $(if values.text($name).is_some() {
@@ -167,12 +173,12 @@ macro_rules! keys {
                 Ok(())
             }
 
-            /// Whether something in the project acts on this key.
+            /// Returns whether this table contains the key.
             pub fn is_known(key: &str) -> bool {
                 matches!(key, $($name)|*)
             }
 
-            /// The rows of the table: key, default, unit, meaning.
+            /// Returns the rows of the table: key, default, unit and description.
             pub fn rows() -> &'static [[&'static str; 4]] {
                 &[$([$name, $default, $unit, $meaning],)*]
             }
@@ -181,7 +187,7 @@ macro_rules! keys {
 }
 pub(crate) use keys;
 
-/// Rows of key, default, unit and meaning, with a line of names above them.
+/// Formats rows of key, default, unit and description as aligned columns under a header line.
 pub fn text(rows: &[[&str; 4]]) -> String {
     let head = [["key", "default", "unit", "meaning"]];
     let rows = || head.iter().chain(rows);
@@ -190,7 +196,8 @@ pub fn text(rows: &[[&str; 4]]) -> String {
     rows().map(|[k, d, u, m]| format!("{k:key$}  {d:default$}  {u:unit$}  {m}\n")).collect()
 }
 
-/// The text of a key. The original's own files leave values empty where they mean the default.
+/// Returns the value of a key, or `default` if it is unset or empty. Pulsar's stock files use an empty value to mean
+/// the default.
 pub(crate) fn text_of<'a>(values: &'a Values, key: &str, default: &'a str) -> &'a str {
     values.text(key).filter(|text| !text.is_empty()).unwrap_or(default)
 }

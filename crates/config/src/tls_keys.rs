@@ -1,40 +1,41 @@
-//! Keys about TLS of a broker, in `hulse standalone` and `hulse broker` alike: what its ports offer.
+//! The TLS keys of `hulse standalone` and `hulse broker`: for their own ports, and for connections to bookies and other
+//! brokers.
 
 use super::identity_keys::Guard;
 use super::table::{Parse, keys};
 use super::web_keys::Strangers;
 use super::{ConfigError, Values};
 
-/// A port that may not be there.
+/// A port, or `None` if the value is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OptionalPort(pub Option<u16>);
 
 impl Parse for OptionalPort {
-    const EXPECTED: &'static str = "a port from 0 to 65535, or nothing";
+    const EXPECTED: &'static str = "a port from 0 to 65535, or an empty value";
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() { Some(Self(None)) } else { text.parse().ok().map(|port| Self(Some(port))) }
     }
 }
 
 keys! {
-    /// What the ports offer.
+    /// The TLS keys of a server's own ports.
     Tls;
-    "brokerServicePortTls" broker_service_port_tls: OptionalPort = "", "port", "binary protocol over TLS; 0 takes a free port; empty: none. With `brokerServicePort=` there is no port in clear text beside it";
-    "tlsEnabled" tls_enabled: bool = "false", "", "older than the ports for TLS, which are set instead";
-    "tlsCertificateFilePath" tls_certificate_file_path: String = "", "file", "this broker's certificate, then those that lead to its authority, in PEM";
-    "tlsKeyFilePath" tls_key_file_path: String = "", "file", "its private key, in PEM and not encrypted";
-    "tlsTrustCertsFilePath" tls_trust_certs_file_path: String = "", "file", "authorities of the clients' certificates, in PEM; empty: clients are not asked for any";
-    "tlsAllowInsecureConnection" tls_allow_insecure_connection: bool = "false", "", "clients may show certificates of other authorities, which tell nothing about them";
-    "tlsRequireTrustedClientCertOnConnect" tls_require_client_certificate: bool = "false", "", "clients without a certificate are turned away";
-    "tlsProtocols" tls_protocols: String = "", "names", "of TLSv1.3,TLSv1.2; empty: both";
-    "tlsCiphers" tls_ciphers: String = "", "names", "of the ciphers that may be used, such as TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384; empty: all without known weaknesses";
-    "webServiceTlsProtocols" web_protocols: String = "", "names", "for HTTPS; empty: as tlsProtocols";
-    "webServiceTlsCiphers" web_ciphers: String = "", "names", "for HTTPS; empty: as tlsCiphers";
-    "tlsCertRefreshCheckDurationSec" tls_refresh_seconds: u32 = "300", "s", "how often the files are looked at again, when somebody connects; 0: each time";
+    "brokerServicePortTls" broker_service_port_tls: OptionalPort = "", "port", "Port for Pulsar's binary protocol over TLS. 0 picks a free port. If empty, there is no TLS port. Set `brokerServicePort=` as well to close the plaintext port.";
+    "tlsEnabled" tls_enabled: bool = "false", "", "Legacy switch for TLS. Set brokerServicePortTls and webServicePortTls instead.";
+    "tlsCertificateFilePath" tls_certificate_file_path: String = "", "file", "PEM file with the server's TLS certificate, followed by its intermediate CA certificates.";
+    "tlsKeyFilePath" tls_key_file_path: String = "", "file", "PEM file with the server's unencrypted TLS private key.";
+    "tlsTrustCertsFilePath" tls_trust_certs_file_path: String = "", "file", "PEM file with the CA certificates that verify client certificates (mTLS). If empty, clients are not asked for a certificate.";
+    "tlsAllowInsecureConnection" tls_allow_insecure_connection: bool = "false", "", "Accept TLS client certificates from untrusted CAs. Such a certificate does not authenticate the client.";
+    "tlsRequireTrustedClientCertOnConnect" tls_require_client_certificate: bool = "false", "", "Reject TLS clients that present no certificate (mTLS).";
+    "tlsProtocols" tls_protocols: String = "", "names", "Comma-separated TLS versions that the server accepts: TLSv1.3, TLSv1.2. If empty, both are accepted.";
+    "tlsCiphers" tls_ciphers: String = "", "names", "Comma-separated TLS cipher suites that the server accepts, such as TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384. If empty, all without known weaknesses are accepted.";
+    "webServiceTlsProtocols" web_protocols: String = "", "names", "Comma-separated TLS versions that the HTTPS port accepts. If empty, tlsProtocols is used.";
+    "webServiceTlsCiphers" web_ciphers: String = "", "names", "Comma-separated TLS cipher suites that the HTTPS port accepts. If empty, tlsCiphers is used.";
+    "tlsCertRefreshCheckDurationSec" tls_refresh_seconds: u32 = "300", "s", "Minimum interval between checks for changes to the TLS certificate and key files. The check runs when a client connects; with 0, it runs for every connection.";
 }
 
 impl Tls {
-    /// With the versions and ciphers of the port for HTTPS.
+    /// Returns these keys with the TLS versions and cipher suites of the HTTPS port.
     pub fn of_web(&self) -> Tls {
         let or = |own: &String, common: &String| if own.is_empty() { common.clone() } else { own.clone() };
         Tls {
@@ -45,59 +46,62 @@ impl Tls {
     }
 }
 
-/// What a key says that may be left out.
+/// A boolean, or `None` if the value is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Switch(pub Option<bool>);
 
 impl Parse for Switch {
-    const EXPECTED: &'static str = "true or false, or nothing";
+    const EXPECTED: &'static str = "true, false or an empty value";
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() { Some(Self(None)) } else { bool::parse(text).map(|is_on| Self(Some(is_on))) }
     }
 }
 
 keys! {
-    /// How `hulse broker` reaches bookies.
+    /// The TLS keys for connections from `hulse broker` to bookies.
     BookieTls;
-    "bookkeeperTLSClientAuthentication" is_on: Switch = "", "", "true: bookies are reached with TLS";
-    "bookkeeperTLSTrustCertsFilePath" trusted: String = "", "file", "authorities of the bookies' certificates, in PEM; has to be set for it";
-    "bookkeeperTLSCertificateFilePath" certificates: String = "", "file", "this broker's certificate for bookies that ask for one, then those that lead to its authority, in PEM";
-    "bookkeeperTLSKeyFilePath" key: String = "", "file", "its private key, in PEM and not encrypted";
-    "bookkeeperTLSKeyFileType" key_type: String = "PEM", "type", "of certificate and key: only PEM is possible";
-    "bookkeeperTLSTrustCertTypes" trusted_type: String = "PEM", "type", "of the authorities' file: only PEM is possible";
-    "bookkeeperTlsCertFilesRefreshDurationSeconds" refresh_seconds: u32 = "300", "s", "how often the files are looked at again, when a bookie is connected to; 0: never";
-    "bookkeeper_tlsProviderFactoryClass" factory_class: String = "", "class", "org.apache.bookkeeper.tls.TLSContextFactory: the same, as BookKeeper calls it, with the next four";
-    "bookkeeper_clientTrustStore" factory_trusted: String = "", "file", "as bookkeeperTLSTrustCertsFilePath";
-    "bookkeeper_tlsCertificatePath" factory_certificates: String = "", "file", "as bookkeeperTLSCertificateFilePath";
-    "bookkeeper_clientKeyStore" factory_key: String = "", "file", "as bookkeeperTLSKeyFilePath";
-    "bookkeeper_clientKeyStoreType" factory_key_type: String = "PEM", "type", "as bookkeeperTLSKeyFileType";
+    "bookkeeperTLSClientAuthentication" is_on: Switch = "", "", "If true, the broker connects to bookies over TLS.";
+    "bookkeeperTLSTrustCertsFilePath" trusted: String = "", "file", "PEM file with the CA certificates that verify the TLS certificates of bookies. Required for TLS to bookies.";
+    "bookkeeperTLSCertificateFilePath" certificates: String = "", "file", "PEM file with the client certificate that the broker presents to bookies (mTLS), followed by its intermediate CA certificates.";
+    "bookkeeperTLSKeyFilePath" key: String = "", "file", "PEM file with the unencrypted private key for bookkeeperTLSCertificateFilePath.";
+    "bookkeeperTLSKeyFileType" key_type: String = "PEM", "type", "Format of the broker's client certificate and key for TLS to bookies. Only PEM is supported.";
+    "bookkeeperTLSTrustCertTypes" trusted_type: String = "PEM", "type", "Format of the CA certificate file for TLS to bookies. Only PEM is supported.";
+    "bookkeeperTlsCertFilesRefreshDurationSeconds" refresh_seconds: u32 = "300", "s", "Minimum interval between checks for changes to the certificate and key files for TLS to bookies. The check runs when the broker connects to a bookie. 0 disables reloading.";
+    "bookkeeper_tlsProviderFactoryClass" factory_class: String = "", "class", "Set to org.apache.bookkeeper.tls.TLSContextFactory to connect to bookies over TLS with BookKeeper's own key names: bookkeeper_clientTrustStore, bookkeeper_tlsCertificatePath, bookkeeper_clientKeyStore and bookkeeper_clientKeyStoreType.";
+    "bookkeeper_clientTrustStore" factory_trusted: String = "", "file", "PEM file with the CA certificates that verify the TLS certificates of bookies. BookKeeper's name for bookkeeperTLSTrustCertsFilePath.";
+    "bookkeeper_tlsCertificatePath" factory_certificates: String = "", "file", "PEM file with the client certificate that the broker presents to bookies. BookKeeper's name for bookkeeperTLSCertificateFilePath.";
+    "bookkeeper_clientKeyStore" factory_key: String = "", "file", "PEM file with the private key of the broker's client certificate for bookies. BookKeeper's name for bookkeeperTLSKeyFilePath.";
+    "bookkeeper_clientKeyStoreType" factory_key_type: String = "PEM", "type", "Format of the broker's client certificate and key for TLS to bookies; only PEM is supported. BookKeeper's name for bookkeeperTLSKeyFileType.";
 }
 
 keys! {
-    /// How brokers of a cluster reach each other. `hulse standalone` has no others.
+    /// The TLS keys for outgoing connections to the brokers of a cluster. `hulse standalone` has no other brokers to
+    /// connect to.
     Between;
-    "brokerClientTlsEnabled" is_on: Switch = "", "", "true: brokers of a cluster reach each other with TLS only";
-    "brokerClientTrustCertsFilePath" trusted: String = "", "file", "authorities of their certificates, in PEM; empty: those that the system trusts";
-    "brokerClientCertificateFilePath" certificates: String = "", "file", "the certificate that is shown to other brokers, then those that lead to its authority, in PEM";
-    "brokerClientKeyFilePath" key: String = "", "file", "its private key, in PEM and not encrypted";
-    "brokerClientTlsProtocols" protocols: String = "", "names", "as tlsProtocols";
-    "brokerClientTlsCiphers" ciphers: String = "", "names", "as tlsCiphers";
-    "tlsHostnameVerificationEnabled" checks_host: Switch = "", "", "false: certificates of other brokers need not name their hosts (the original's default)";
+    "brokerClientTlsEnabled" is_on: Switch = "", "", "If true, the brokers of a cluster connect to each other over TLS only.";
+    "brokerClientTrustCertsFilePath" trusted: String = "", "file", "PEM file with the CA certificates that verify the brokers to which this process connects. If empty, the system's CA certificates are used.";
+    "brokerClientCertificateFilePath" certificates: String = "", "file", "PEM file with the client certificate that this process presents to brokers (mTLS), followed by its intermediate CA certificates.";
+    "brokerClientKeyFilePath" key: String = "", "file", "PEM file with the unencrypted private key for brokerClientCertificateFilePath.";
+    "brokerClientTlsProtocols" protocols: String = "", "names", "Comma-separated TLS versions for outgoing connections to brokers: TLSv1.3, TLSv1.2. If empty, both are allowed.";
+    "brokerClientTlsCiphers" ciphers: String = "", "names", "Comma-separated TLS cipher suites for outgoing connections to brokers. If empty, all without known weaknesses are allowed.";
+    "tlsHostnameVerificationEnabled" checks_host: Switch = "", "", "Verify that a broker's TLS certificate matches its host name on outgoing connections. The check is on unless this key is false, which is Pulsar's default.";
 }
 
-/// Which ports a broker has for its clients.
+/// The configuration of a server's client-facing ports: TLS, limits and authentication.
 pub struct Offer {
     pub tls: Tls,
     pub strangers: Strangers,
     pub guard: Guard,
     pub between: Between,
-    /// `brokerServicePort=` is how operators of the original leave only the port for TLS open.
+    /// Whether the plaintext binary-protocol port is open. As in Pulsar, `brokerServicePort=` leaves only the TLS port
+    /// open.
     pub has_clear_port: bool,
-    /// The same with `webServicePort=`.
+    /// Whether the plaintext HTTP port is open. `webServicePort=` leaves only the HTTPS port open.
     pub has_clear_web_port: bool,
 }
 
 impl Offer {
+    /// Parses the keys of the client-facing ports. A plaintext port is closed only if its TLS port is set.
     pub fn parse(values: &Values) -> Result<Offer, ConfigError> {
         let (tls, strangers) = (Tls::parse(values)?, Strangers::parse(values)?);
         let is_open = |key, tls: OptionalPort| values.text(key) != Some("") || tls.0.is_none();

@@ -1,4 +1,5 @@
-//! Keys about who may connect, and how much strangers may bring: of a broker, in `hulse standalone` and `hulse broker` alike.
+//! The keys that limit the connections and request sizes of untrusted clients, shared by `hulse standalone` and `hulse
+//! broker`.
 
 use admin::Limits;
 
@@ -6,31 +7,33 @@ use super::limit;
 use super::table::{AtLeastOne, keys};
 use super::tls_keys::OptionalPort;
 
-/// The largest body of a request where `httpMaxRequestSize` says nothing; policies and lists of topics are far smaller.
+/// The maximum size of a request body if `httpMaxRequestSize` is not set. Policies and topic lists are far smaller.
 const BODY_BYTES: usize = 1 << 20;
 
 keys! {
-    /// What strangers may use up.
+    /// The limits on the resources that untrusted clients can use, and the HTTPS port.
     Strangers;
-    "webServicePortTls" web_service_port_tls: OptionalPort = "", "port", "admin REST, health and metrics over HTTPS; 0 takes a free port; empty: none. With `webServicePort=` there is no port in clear text beside it";
-    "maxHttpServerConnections" max_http_connections: u32 = "2048", "connections", "of HTTP and HTTPS together; beyond, the one that has waited longest for a request is closed; 0: no limit";
-    "maxHttpServerConnectionsPerIp" max_http_connections_per_ip: u32 = "0", "connections", "the same for one address; 0: no limit (not in the original)";
-    "httpMaxRequestHeaderSize" max_http_header_bytes: AtLeastOne = "8192", "bytes", "largest first line and headers of an HTTP request; credentials are among them";
-    "httpMaxRequestSize" max_http_body_bytes: i64 = "-1", "bytes", "largest body of an HTTP request; -1 or 0: 1 MiB";
-    "httpRequestsLimitEnabled" limits_http_requests: bool = "false", "", "HTTP requests beyond the next key get 429, health checks and metrics too";
-    "httpRequestsMaxPerSecond" max_http_requests: f64 = "100.0", "1/s", "of all clients together; 0: no limit";
-    "brokerMaxNameSize" max_name_bytes: AtLeastOne = "32768", "bytes", "longest name that a producer or consumer may bring: its own, its topic's, its subscription's (not in the original)";
-    "brokerMaxPropertiesSize" max_properties_bytes: u32 = "524288", "bytes", "properties that a producer brings, or a consumer for its subscription (not in the original)";
-    "maxConsumerMetadataSize" max_consumer_metadata_bytes: u32 = "1024", "bytes", "properties of a consumer";
-    "brokerMaxHalfOpenConnections" max_half_open_connections: u32 = "10000", "connections", "of the binary protocol that have not introduced themselves; beyond, the oldest of them is closed; 0: no limit (not in the original)";
+    "webServicePortTls" web_service_port_tls: OptionalPort = "", "port", "HTTPS port for the admin REST API, health checks and metrics. 0 picks a free port. If empty, there is no HTTPS port. Set `webServicePort=` as well to close the plaintext port.";
+    "maxHttpServerConnections" max_http_connections: u32 = "2048", "connections", "Maximum number of HTTP and HTTPS connections together. Above it, the connection that has waited longest for a request is closed. 0 means no limit.";
+    "maxHttpServerConnectionsPerIp" max_http_connections_per_ip: u32 = "0", "connections", "Maximum number of HTTP and HTTPS connections from one IP address. 0 means no limit. Not in Pulsar.";
+    "httpMaxRequestHeaderSize" max_http_header_bytes: AtLeastOne = "8192", "bytes", "Maximum size of the request line and headers of an HTTP request, including its credentials.";
+    "httpMaxRequestSize" max_http_body_bytes: i64 = "-1", "bytes", "Maximum size of the body of an HTTP request. -1 or 0 means 1 MiB.";
+    "httpRequestsLimitEnabled" limits_http_requests: bool = "false", "", "Enable the HTTP rate limit: requests above httpRequestsMaxPerSecond get status 429, including health checks and metrics.";
+    "httpRequestsMaxPerSecond" max_http_requests: f64 = "100.0", "1/s", "Rate limit for the HTTP requests of all clients together, if httpRequestsLimitEnabled is true. 0 means no limit.";
+    "brokerMaxNameSize" max_name_bytes: AtLeastOne = "32768", "bytes", "Maximum length of a producer, consumer, topic or subscription name that a client may send. Not in Pulsar.";
+    "brokerMaxPropertiesSize" max_properties_bytes: u32 = "524288", "bytes", "Maximum size of the properties of a producer, and of the subscription properties that a consumer sends. Not in Pulsar.";
+    "maxConsumerMetadataSize" max_consumer_metadata_bytes: u32 = "1024", "bytes", "Maximum size of the properties (metadata) of a consumer.";
+    "brokerMaxHalfOpenConnections" max_half_open_connections: u32 = "10000", "connections", "Maximum number of binary-protocol connections that have not completed their handshake. Above it, the oldest of them is closed. 0 means no limit. Not in Pulsar.";
 }
 
 impl Strangers {
-    /// Connections of the binary protocol before the end of their handshakes. `max_files`: that this process may have open.
+    /// Returns the limit on binary-protocol connections that have not completed their handshake. `max_files` is the
+    /// open file limit of the process.
     pub fn half_open(&self, max_files: Option<usize>) -> Option<usize> {
         count(self.max_half_open_connections, max_files)
     }
 
+    /// Returns the size limits for the names and properties that clients send.
     pub fn texts(&self) -> pulsar_listener::TextLimits {
         pulsar_listener::TextLimits {
             name_bytes: self.max_name_bytes.0 as usize,
@@ -39,7 +42,7 @@ impl Strangers {
         }
     }
 
-    /// Of the HTTP and HTTPS ports.
+    /// Returns the limits of the HTTP and HTTPS ports. `max_files` is the open file limit of the process.
     pub fn of_web(&self, max_files: Option<usize>) -> Limits {
         Limits {
             connections: count(self.max_http_connections, max_files),
@@ -51,7 +54,8 @@ impl Strangers {
     }
 }
 
-/// Strangers get a quarter of the files: without any the disks could not be used, either.
+/// Caps a connection limit at a quarter of the open file limit, so that untrusted clients cannot use up the file
+/// descriptors that storage needs.
 fn count(number: u32, max_files: Option<usize>) -> Option<usize> {
     let share = max_files.map(|files| (files / 4).max(1));
     limit(number).map(|count| count as usize).into_iter().chain(share).min()

@@ -1,4 +1,4 @@
-//! `hulse autorecovery`: auto-recovery as a process of its own, for clusters whose bookies do not run it themselves.
+//! `hulse autorecovery`: auto-recovery as a separate process, for clusters whose bookies do not run it themselves.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use crate::recovering::{self, Departures};
 
 #[derive(Debug, Parser)]
 pub(crate) struct Args {
-    /// Properties file with keys of the original's bookkeeper.conf (`hulse keys` lists those that take effect)
+    /// Configuration file in the format of bookkeeper.conf (`hulse keys` lists the supported keys)
     #[arg(short, long, value_name = "FILE")]
     conf: Option<PathBuf>,
-    /// One configuration key; wins over the file and the environment; may be repeated
+    /// Set a configuration key, overriding the file and the environment; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     #[command(flatten)]
@@ -40,7 +40,8 @@ async fn serve(keys: &Keys, operator: Operator) -> Result<(), AnyError> {
     let site = Site::of(keys)?;
     let remote = remote_config(keys)?;
     let doors = Doors::bind(keys)?;
-    // The name that the bookie with this configuration has: it need not run, nor run here, and nobody connects to it.
+    // Use the id that a bookie with this configuration would have. That bookie need not be running, here or elsewhere,
+    // and no client connects to this address, so loopback is allowed.
     let settings = IdentitySettings { allow_loopback: true, ..site.identity.clone() };
     let identity = settings.identity(&ThisMachine, keys.bookie_port)?;
     let store = metadata::connect(&site.metadata.store, &site.connecting).await?;

@@ -1,8 +1,10 @@
-//! `hulse backup`: a whole copy of the data folder of `hulse standalone`, of one instant, also while the server runs.
+//! `hulse backup`: a consistent point-in-time copy of the data directory of `hulse standalone`, even while the server
+//! runs.
 //!
-//! A running server copies its data itself, because it alone can cut log and metadata at the same instant and keep the log's segments from
-//! being recycled ([`Running`]); it is asked to over the socket in its data folder (`control`). A folder that no server holds is copied by
-//! the command. Either way the copy becomes a data folder as the last step (`target`). How to use it: `docs/backup.md`.
+//! A running server copies its own data ([`RunningServer`]), because only it can snapshot the log and the metadata at
+//! the same instant and keep segments from being recycled. The command asks for the copy over the socket in the data
+//! directory (module `control`). If no server holds the directory, the command copies it itself. In both cases the copy
+//! becomes a valid data directory only in the last step (module `target`). See `docs/backup.md` for usage.
 
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
@@ -28,43 +30,42 @@ pub(crate) use self::copying::Running;
 
 #[derive(Debug, Parser)]
 #[command(
-    after_help = "The copy is a data folder: start it with `hulse standalone --data-dir TARGET`. The server may go on meanwhile."
+    after_help = "The backup is a data directory: start it with `hulse standalone --data-dir TARGET`. The server can keep running during the backup."
 )]
 pub(crate) struct Args {
-    /// Data folder of `hulse standalone`
+    /// Data directory of `hulse standalone`
     #[arg(long, value_name = "DIR", default_value = "data/standalone")]
     data_dir: PathBuf,
-    /// Folder for the copy: a new one, or an empty one
+    /// Directory for the backup; must be new or empty
     target: PathBuf,
 }
 
-/// Why there is no copy. What was written of it is removed.
+/// The reason why a backup failed. Any partial copy is removed.
 #[derive(Debug, Error)]
 pub(crate) enum BackupError {
-    #[error("`{}` is no data folder of `hulse standalone`: name it with --data-dir", root.display())]
+    #[error("`{}` is not a data directory of `hulse standalone`: specify one with --data-dir", root.display())]
     NoData { root: PathBuf },
-    #[error("cannot copy to `{}`, which is not empty: choose a new or an empty folder", target.display())]
+    #[error("cannot copy to `{}`, which is not empty: choose a new or empty directory", target.display())]
     NotEmpty { target: PathBuf },
     #[error(
-        "cannot copy to `{}`: it holds another copy that is not finished; wait for that, or delete it if nobody is at work on it",
+        "cannot copy to `{}`: it holds another backup that is not finished; wait for that backup, or delete it if it is no longer running",
         target.display()
     )]
     Unfinished { target: PathBuf },
-    #[error("cannot copy to `{}`, because there is no folder `{}`: create it first, or mount its disk", target.display(), parent.display())]
+    #[error("cannot copy to `{}`, because the directory `{}` does not exist: create it first, or mount its disk", target.display(), parent.display())]
     NoParent { target: PathBuf, parent: PathBuf },
-    #[error("cannot copy to `{}`, which lies in the data folder `{}` itself: choose another place", target.display(), root.display())]
+    #[error("cannot copy to `{}`, which is inside the data directory `{}`: choose another target", target.display(), root.display())]
     Inside { target: PathBuf, root: PathBuf },
-    #[error("cannot copy to `{}`: {needed} must be free on its disk, and {available} are", target.display())]
+    #[error("cannot copy to `{}`: {needed} of free disk space is needed, but only {available} is available", target.display())]
     NoRoom { target: PathBuf, needed: ByteSize, available: ByteSize },
     #[error(
-        "the copy was given up because the disk of `{}` is running full, and it held deleted data there: make room, or take it when less is \
-         going on",
+        "backup aborted because the disk of `{}` is nearly full and the backup kept deleted data from being freed: free some space, or retry under less load",
         root.display()
     )]
     InTheWay { root: PathBuf },
     #[error("cannot {tried} `{}`", path.display())]
     Io { tried: &'static str, path: PathBuf, source: io::Error },
-    #[error("cannot take the metadata of this instant")]
+    #[error("cannot take a snapshot of the metadata")]
     Metadata(#[from] metadata::MetadataError),
     #[error(transparent)]
     CopyMetadata(#[from] metadata::CopyError),
@@ -74,22 +75,22 @@ pub(crate) enum BackupError {
     Halves(#[from] halves::OpenError),
 }
 
-/// How far a copy is, in bytes.
+/// The progress of a backup, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub(crate) copied: u64,
     pub(crate) total: u64,
 }
 
-/// Called about once a megabyte; an error ends the copy.
+/// A progress callback, called about once per megabyte. Returning an error aborts the backup.
 pub(crate) type Report<'a> = &'a mut dyn FnMut(Progress) -> io::Result<()>;
 
-/// How long a server may take to start, or to end, before it is given up.
+/// How long the command waits for a server that is starting or stopping before it gives up.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(args: &Args) -> Result<(), AnyError> {
     let Args { data_dir: root, target } = args;
-    // The server may have another working folder.
+    // The server may have a different working directory.
     let target = std::path::absolute(target)?;
     if !root.join(crate::halves::STORE_FOLDER).is_dir() {
         return Err(BackupError::NoData { root: root.clone() }.into());
@@ -123,7 +124,7 @@ fn copy(root: &Path, target: &Path, meter: &mut Meter) -> Result<u64, AnyError> 
             }
             Err(in_use @ OpenDiskError::InUse { .. }) => {
                 match control::order_copy(root, target, &mut |progress| meter.show(progress)) {
-                    // It is starting, or about to end.
+                    // The server is starting or about to exit.
                     Err(OrderError::NobodyListens { .. }) if now().duration_since(began) < PATIENCE => {
                         std::thread::sleep(Duration::from_millis(50));
                     }
@@ -143,7 +144,7 @@ fn now() -> Instant {
     Instant::now()
 }
 
-/// For people who watch it grow.
+/// A byte count that is displayed in megabytes.
 struct Megabytes(u64);
 
 impl fmt::Display for Megabytes {
@@ -152,7 +153,7 @@ impl fmt::Display for Megabytes {
     }
 }
 
-/// Tells whoever waits how far it is.
+/// Prints the progress of a backup to stderr.
 struct Meter {
     printed: Instant,
     is_terminal: bool,
@@ -167,11 +168,11 @@ impl Meter {
         }
         self.printed = now;
         let (start, end) = if self.is_terminal { ("\r", "  ") } else { ("", "\n") };
-        // Whoever closed it does not want to know.
+        // A closed stderr is not a reason to abort the backup.
         let _ = write!(io::stderr(), "{start}copied {} of {}{end}", Megabytes(copied.min(total)), Megabytes(total));
     }
 
-    /// Makes room for what comes next.
+    /// Clears the progress line on a terminal.
     fn end(&self) {
         if self.is_terminal {
             let _ = write!(io::stderr(), "\r{:40}\r", "");

@@ -1,8 +1,9 @@
 //! `hulse bookie`: one storage node of a cluster.
 //!
-//! The order of the start: address, metadata, cluster, folders and cookies, log, port, and the registration last, so that
-//! clients are only told of a bookie that serves. [`settings`] makes typed settings of the keys, [`folders`] takes the folders,
-//! [`web`] has the HTTP ports, [`peers`] reaches other bookies for the admin pages.
+//! The startup order is: address, metadata store, cluster, directories and cookies, log, port. Registration comes last,
+//! so that clients only learn of a bookie that is serving. [`settings`] converts the keys into typed settings,
+//! [`folders`] locks the directories, [`web`] serves the HTTP ports, and [`peers`] connects to other bookies for the
+//! admin API.
 
 mod folders;
 mod peers;
@@ -44,43 +45,44 @@ use crate::{found, recovering};
 
 #[derive(Debug, Parser)]
 #[command(
-    after_help = "Try it alone:  hulse bookie --set metadataServiceUri=metadata-store:memory:local --set advertisedAddress=127.0.0.1 \
+    after_help = "To try a single bookie:  hulse bookie --set metadataServiceUri=metadata-store:memory:local --set advertisedAddress=127.0.0.1 \
                   --set allowLoopback=true"
 )]
 pub(crate) struct Args {
-    /// Properties file with keys of the original's bookkeeper.conf (`hulse keys` lists those that take effect)
+    /// Configuration file in the format of bookkeeper.conf (`hulse keys` lists the supported keys)
     #[arg(short, long, value_name = "FILE")]
     conf: Option<PathBuf>,
-    /// One configuration key; wins over the file and the environment; may be repeated
+    /// Set a configuration key, overriding the file and the environment; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     #[command(flatten)]
     limit: MemoryLimit,
-    /// Start although entries that were in the log are missing or damaged; what cannot be found is said not to be there then
+    /// Start even if entries in the log are missing or corrupt; entries that cannot be found are then reported as
+    /// nonexistent
     #[arg(long)]
     accept_log_loss: bool,
-    /// Start although journal folders are without their cookie, as after the loss of a disk: ledgers that may have been there are
-    /// answered with "unknown state", all others are served
+    /// Start even if journal directories have lost their cookie, as after a disk failure; requests for ledgers that may
+    /// have been there fail with "unknown state", and all other ledgers are served
     #[arg(long)]
     without_lost_folders: bool,
-    /// Give up journal folders that are lost, after other bookies have taken over this one's ledgers: what was in them is said not
-    /// to be there
+    /// Give up lost journal directories after other bookies have taken over this bookie's ledgers; their entries are
+    /// then reported as nonexistent
     #[arg(long)]
     accept_lost_folders: bool,
     #[command(flatten)]
     log: Log,
 }
 
-/// Why the process could not start.
+/// The reason why the process could not start.
 #[derive(Debug, Error)]
 pub(crate) enum StartError {
     #[error("cannot listen on {address} ({key}); another program may use the port: choose one with --set {key}=PORT")]
     Listen { key: &'static str, address: SocketAddr, source: std::io::Error },
 }
 
-/// Why the process ended by itself.
+/// The reason why the process shut itself down.
 #[derive(Debug, Error)]
-#[error("the bookie takes no writes ({reason}), and readOnlyModeEnabled=false does not let it serve reads only")]
+#[error("the bookie cannot accept writes ({reason}), and readOnlyModeEnabled=false does not allow read-only mode")]
 struct EndError {
     reason: Arc<str>,
 }
@@ -94,7 +96,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     process::start_and_serve(async |operator| serve(&args, &keys, operator).await)
 }
 
-/// What a start would refuse before it opens anything.
+/// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     let keys = Keys::parse(values)?;
     Site::of(&keys)?;
@@ -105,20 +107,20 @@ pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     Ok(())
 }
 
-/// Says what becomes of the keys that nothing acts on.
+/// Logs suspicious values and the keys that the bookie ignores, with the reasons.
 pub(crate) fn explain_absent(values: &Values) {
     values.doubts().iter().for_each(|doubt| warn!("{doubt}"));
     let mut needless: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (key, value, absent) in values.absent_of_bookie() {
         match absent {
             Absent::Needless(why) => needless.entry(why).or_default().push(key),
-            Absent::NotThere(why) => warn!(key, value, why, "this configuration key asks for what is not there"),
-            Absent::Unknown(Some(meant)) => warn!(key, "there is no such configuration key; is {meant} meant?"),
-            Absent::Unknown(None) => warn!(key, "there is no such configuration key"),
+            Absent::NotThere(why) => warn!(key, value, why, "this configuration key asks for an unsupported feature and is ignored"),
+            Absent::Unknown(Some(meant)) => warn!(key, "unknown configuration key; did you mean {meant}?"),
+            Absent::Unknown(None) => warn!(key, "unknown configuration key"),
         }
     }
     for (why, keys) in needless {
-        info!(keys = keys.join(", "), why, "these configuration keys have no effect here");
+        info!(keys = keys.join(", "), why, "these configuration keys have no effect in Hulse");
     }
 }
 
@@ -129,12 +131,12 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
         remote.as_ref().map_err(String::clone)?;
     }
     let (reserved, address) = bind(keys, &site)?;
-    // Ports are taken before anything is opened: a clash must not cost a recovery.
+    // Bind the ports before opening the storage, so that a port conflict fails before a lengthy log recovery.
     let web = web::Doors::bind(keys)?;
     let identity = site.identity.identity(&ThisMachine, address.port())?;
     let store = metadata::connect(&site.metadata.store, &site.connecting).await?;
     if matches!(site.metadata.store, Address::Memory { .. }) {
-        warn!("metadata are kept in memory only: nothing of this cluster of one bookie is left when the process ends");
+        warn!("metadata is kept in memory only; this single-bookie cluster is lost when the process exits");
         cluster::found(&*store, &site.root, &uuid::Uuid::new_v4().to_string()).await?;
     }
     let cluster = cluster::join(&*store, &site.root, site.layout).await?;
@@ -144,7 +146,8 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
     let (settings, port) = (site.identity.clone(), address.port());
     let other_ids = async move {
         let asking = tokio::task::spawn_blocking(move || settings.other_ids(&ThisMachine, port));
-        // A resolver that does not answer must not keep the bookie from starting: the folders' cookies tell the same.
+        // An unresponsive DNS resolver must not block startup: the cookies in the directories give the same
+        // information.
         let answer = tokio::time::timeout(OTHER_IDS_TIMEOUT, asking).await;
         answer.ok().and_then(Result::ok).unwrap_or_default()
     };
@@ -167,7 +170,7 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
     let wire_stats = Arc::new(WireStats::default());
     let space = Arc::new(bookie_server::wire::Folders(folders.paths()));
     let (for_server, stats) = (Arc::clone(&storage), Arc::clone(&wire_stats));
-    // It waits for its threads.
+    // `Server::start` blocks until its threads are running.
     let starting = tokio::task::spawn_blocking(move || Server::start(wire_config, for_server, &stats, space));
     let server = starting.await??;
     drop(reserved);
@@ -176,7 +179,7 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
         root: cluster.root.clone(),
         bookie: identity.id.clone(),
         info: service_info(keys, &identity.host, address.port(), has_tls),
-        // A server notices the end of a session up to a tick or two late, and this start may have taken milliseconds.
+        // The metadata store expires a session up to two ticks late, and this restart may have taken only milliseconds.
         patience: site.connecting.session_timeout + Duration::from_secs(5),
     };
     let mut states = health.watch();
@@ -226,7 +229,7 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
         cli_tools::say(&format!("  admin     http://{address}/api/v1/bookie/state"));
     }
 
-    // Either ends the process; what the other one would have said does not matter any more.
+    // Either branch shuts the process down, so nothing is lost when the other one is dropped.
     let reason = tokio::select! {
         signal = operator.ends_it() => {
             info!(signal, "stopping");
@@ -235,15 +238,15 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
         reason = follow(&mut states, &registrar) => Some(reason),
     };
     life.is_stopping.store(true, Ordering::Relaxed);
-    // Nothing is copied any more by a process that leaves.
+    // Stop auto-recovery first: a process that is shutting down must not copy entries.
     if let Some(recovery) = recovery {
         recovery.stop().await;
     }
-    // Clients are told first; then what they have asked for is finished; then the log is closed.
+    // Unregister first so that clients move away, then finish their pending requests, then close the log.
     registrar.unregister().await;
     let stopped = tokio::task::spawn_blocking(move || server.shutdown()).await;
     if stopped.is_err() {
-        warn!("the port did not close cleanly; nothing acknowledged is lost");
+        warn!("the bookie port did not shut down cleanly; no acknowledged entry is lost");
     }
     web.stop().await;
     storage.close();
@@ -254,7 +257,8 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
     }
 }
 
-/// Keeps the registration in step with what the bookie takes. Returns when the bookie must not go on, and why.
+/// Keeps the registration in step with the bookie's mode (writable or read-only). Returns the reason when the bookie
+/// must shut down.
 async fn follow(states: &mut tokio::sync::watch::Receiver<State>, registrar: &Registrar) -> Arc<str> {
     loop {
         match &*states.borrow_and_update() {
@@ -262,7 +266,7 @@ async fn follow(states: &mut tokio::sync::watch::Receiver<State>, registrar: &Re
             State::MustEnd { reason } => return Arc::clone(reason),
         }
         if states.changed().await.is_err() {
-            // The storage is gone only when the process ends anyway.
+            // The storage is only dropped when the process is exiting anyway.
             std::future::pending::<()>().await;
         }
     }
@@ -288,10 +292,11 @@ fn collect_garbage(
     GarbageKeeper::start(Collector::new(store, cluster, bookie, storage, config), intervals)
 }
 
-/// How long a new bookie waits for the resolver to tell its other possible names.
+/// How long a new bookie waits for DNS to resolve its other possible ids.
 const OTHER_IDS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Takes the port without opening it: until the bookie serves, clients are refused, and try another one at once.
+/// Binds the port without listening on it. Until the bookie serves, connections are refused, so clients try another
+/// bookie at once.
 fn bind(keys: &Keys, site: &Site) -> Result<(socket2::Socket, SocketAddr), AnyError> {
     let listening = site.identity.listening_address(&ThisMachine)?;
     let address = SocketAddr::new(listening.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into()), keys.bookie_port);
@@ -317,7 +322,8 @@ async fn open_storage(
         recent_bytes: budget.recent,
         index_cache_bytes: budget.indexes,
         read_ahead_bytes: budget.ahead,
-        // What waits are slices of what was received: the port is the one that says "enough".
+        // Queued adds are slices of received requests, so the wire server's budget applies back-pressure before this
+        // limit does.
         queue_bytes: budget.requests + keys.netty_max_frame_size_bytes.0 as usize,
         accept_damage: args.accept_log_loss,
         compaction: settings::compaction(keys, budget, tiers.are_apart),
@@ -338,16 +344,16 @@ async fn open_storage(
     });
     let config = StorageConfig { log, disk_use, scrub, accept_lost_folders: args.accept_lost_folders };
     let logs = folders.logs.clone();
-    // It may take long to read what a crash left behind; whoever wants to end the process meanwhile is heard.
+    // Recovery after a crash can take long. It runs on a blocking thread so that shutdown signals are still handled.
     let opening = tokio::task::spawn_blocking(move || Storage::open_on(&config, logs, tiers.disks));
     let (storage, folders) = opening.await??;
     for recovered in folders.iter().filter_map(|folder| folder.found.as_ref().ok()) {
-        found::report(recovered, "ledgers that may have had entries there are not said to end before them");
+        found::report(recovered, "ledgers that may have had entries there return an error for them instead of reporting that they do not exist");
     }
     Ok(Arc::new(storage))
 }
 
-/// What the cluster is told of this bookie's doors, in the original's order.
+/// Builds the endpoint list that the bookie registers, in the same order as BookKeeper.
 fn service_info(keys: &Keys, host: &str, port: u16, has_tls: bool) -> ServiceInfo {
     let endpoint = |id: &str, host: &str, port, protocol: &str| Endpoint {
         id: id.to_owned(),

@@ -1,4 +1,4 @@
-//! The ledger client's way to a bookie in the same process: no encoding, no copy, no socket.
+//! The ledger client's access to a bookie in the same process, without encoding, copying or a socket.
 
 use std::sync::Arc;
 
@@ -12,31 +12,31 @@ use tokio::sync::{Semaphore, oneshot};
 /// A bookie in this process.
 pub(crate) struct InProcess {
     bookie: Arc<Bookie>,
-    /// KiB that reads under way may bring together.
+    /// Limits the memory of the reads in progress. One permit is one KiB.
     reads: Arc<Semaphore>,
     reads_kib: u32,
     max_message_bytes: usize,
 }
 
 impl InProcess {
-    /// `read_bytes`: what reads from the disk may bring together before they are handed over. A read brings at least one
-    /// entry, so each counts for the largest message at least.
+    /// `read_bytes` limits the total size of the disk reads in progress. A read returns at least one entry, so each
+    /// read counts for at least `max_message_bytes`.
     pub(crate) fn new(bookie: Arc<Bookie>, read_bytes: usize, max_message_bytes: usize) -> Self {
         let reads_kib = kib(read_bytes);
         Self { bookie, reads: Arc::new(Semaphore::new(reads_kib as usize)), reads_kib, max_message_bytes }
     }
 
-    /// Posts a request that is answered by a closure and waits without holding the thread.
+    /// Posts a request with a completion callback and awaits the result without blocking the thread.
     async fn ask(&self, ledger: LedgerId, request: impl FnOnce(bookie::Done) -> Request) -> Result<(), BookieError> {
         let (reply, answer) = oneshot::channel();
         self.bookie.post(request(Box::new(move |result| {
-            // A caller that no longer listens is none.
+            // The caller may have stopped waiting, which is not an error.
             let _ = reply.send(result);
         })));
         answer.await.unwrap_or(Err(BookieError::Gone { ledger }))
     }
 
-    /// Runs a read that may wait for the disk beside the shard's thread.
+    /// Runs a read that may wait for the disk on the blocking pool, so that it does not block the shard's thread.
     async fn read_aside<T: Send + 'static>(
         &self,
         ledger: LedgerId,

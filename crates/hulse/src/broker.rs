@@ -1,7 +1,8 @@
-//! `hulse broker`: a broker of a cluster, on metadata and bookies that it shares with others.
+//! `hulse broker`: a broker of a cluster, which shares its metadata store and bookies with other brokers.
 //!
-//! The order of the start: ports, metadata, cluster, bookies, and the broker, which registers itself, last. [`settings`] makes typed
-//! settings of the keys, [`stores`] has the metadata, [`bookies`] the way to the ledgers. What clients see is in `front`.
+//! The startup order is: ports, metadata store, cluster, bookies, and last the broker, which registers itself.
+//! [`settings`] converts the keys into typed settings, [`stores`] connects to the metadata stores, and [`bookies`] sets
+//! up the ledger client. The client-facing part is in the `frontend` module.
 
 mod bookies;
 mod settings;
@@ -35,13 +36,13 @@ A cluster on this machine, with one bookie and ZooKeeper at its usual port:
   hulse broker --set clusterName=demo --set metadataStoreUrl=zk:localhost:2181 --set advertisedAddress=localhost \\
         --set managedLedgerDefaultEnsembleSize=1 --set managedLedgerDefaultWriteQuorum=1 --set managedLedgerDefaultAckQuorum=1
 
-More brokers, with ports of their own or on other machines, join by the same settings: each serves the topics that clients ask it
-for first, and takes over those of a broker that is gone. Without any of this, `hulse standalone` is a whole service by itself.")]
+More brokers join with the same settings, on other ports or machines. Each serves the topics that clients first look up through it,
+and takes over those of a broker that fails. For a complete service in one process, use `hulse standalone`.")]
 pub(crate) struct Args {
-    /// Properties file with keys of the original's broker.conf (`hulse keys` lists those that take effect)
+    /// Configuration file in the format of broker.conf (`hulse keys` lists the supported keys)
     #[arg(short, long, visible_alias = "broker-conf", value_name = "FILE")]
     conf: Option<PathBuf>,
-    /// One configuration key; wins over the file and the environment; may be repeated
+    /// Set a configuration key, overriding the file and the environment; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     #[command(flatten)]
@@ -60,7 +61,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     process::start_and_serve(async |operator| serve(&args, &serving, &keys, &offer, &bookie_tls, operator).await)
 }
 
-/// What a start would refuse before it opens anything.
+/// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     Site::of(&Cluster::parse(values)?)?;
     dialling::to_bookies(&BookieTls::parse(values)?)?;
@@ -128,7 +129,7 @@ async fn serve(
     Ok(())
 }
 
-/// What clients and other brokers are told.
+/// Returns the host that is advertised to clients and other brokers.
 fn advertised_host(configured: &Host, bind: IpAddr) -> Result<String, IdentityError> {
     if let Some(host) = configured.before_port() {
         return Ok(host);
@@ -142,6 +143,6 @@ fn advertised_host(configured: &Host, bind: IpAddr) -> Result<String, IdentityEr
         let settings = IdentitySettings { use_host_name, allow_loopback: true, ..IdentitySettings::default() };
         settings.identity(&ThisMachine, 0).map(|identity| identity.host)
     };
-    // A machine whose address has no name is known by the address.
+    // If the machine's address has no host name, the address itself is used.
     of_machine(true).or_else(|_| of_machine(false))
 }

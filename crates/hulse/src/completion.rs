@@ -1,13 +1,14 @@
-//! `hulse completion`: shells ask this binary what may come next, so that every verb of `hulse admin` is known to them.
+//! `hulse completion`: shell completion. The scripts call this binary for the candidates, so they know every command of
+//! `hulse admin`.
 
 use clap::{CommandFactory, ValueEnum};
 
-/// Print what a shell needs to complete commands, verbs and options: `source <(hulse completion bash)`
+/// Print a shell script that completes commands and options: `source <(hulse completion bash)`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[arg(value_enum)]
     shell: Shell,
-    /// What stands on the command line, the program first
+    /// The words on the command line so far, starting with the program name
     #[arg(last = true, hide = true)]
     words: Vec<String>,
 }
@@ -17,7 +18,7 @@ enum Shell {
     Bash,
     Zsh,
     Fish,
-    /// Not a shell: the words that may come next, which the scripts ask for.
+    /// Not a shell: prints the completion candidates, which the scripts request
     #[value(hide = true)]
     Words,
 }
@@ -41,7 +42,7 @@ const FISH: &str = r#"for program in hulse pulsar-admin pulsar-client pulsar-per
     complete -c $program -a '(hulse completion words -- (commandline -opc) 2>/dev/null)'
 end"#;
 
-/// What to print. `T`: the whole command line.
+/// Returns the completion script or the candidates to print. `T` is the parser of the whole command line.
 pub(crate) fn text<T: CommandFactory>(args: Args) -> String {
     match args.shell {
         Shell::Bash => BASH.to_owned(),

@@ -1,4 +1,4 @@
-//! `hulse config`: what a process would make of a configuration, without starting it.
+//! `hulse config`: shows, checks and explains a configuration without starting a process.
 
 use std::path::PathBuf;
 
@@ -10,35 +10,36 @@ use crate::{bookie, broker, proxy, standalone};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print the keys that are set and take effect, each under its source; secrets are hidden
+    /// Print the supported keys that are set, grouped by source; secrets are hidden
     Show {
         #[command(flatten)]
         given: Given,
-        /// Also those that are left at their default
+        /// Also print the keys that have their default value
         #[arg(long)]
         all: bool,
     },
-    /// Check values, their combinations, certificates and keys as a start does; no port, data folder or server is touched
+    /// Validate values, their combinations, certificates and keys as at startup, without touching any port, data
+    /// directory or server
     Check {
         #[command(flatten)]
         given: Given,
-        /// Also fail for warnings, such as of keys that are unknown or have no effect
+        /// Also fail on warnings, such as for keys that are unknown or have no effect
         #[arg(long)]
         strict: bool,
     },
-    /// Say what a key means to each process, or why it has no effect
+    /// Describe what a key means to each process, or why it has no effect
     Explain { key: String },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Given {
-    /// Whose configuration it is
+    /// The process that the configuration is for
     #[arg(value_enum, default_value_t)]
     process: Of,
-    /// Properties file with keys of the original
+    /// Configuration file with Pulsar or BookKeeper keys
     #[arg(short, long, value_name = "FILE")]
     conf: Option<PathBuf>,
-    /// One configuration key; wins over the file and the environment; may be repeated
+    /// Set a configuration key, overriding the file and the environment; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
 }
@@ -62,7 +63,7 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
             if strict && !values.warnings().is_empty() {
                 return Err("--strict allows no warnings".into());
             }
-            format!("`hulse {}` takes this configuration", given.process.name())
+            format!("`hulse {}` accepts this configuration", given.process.name())
         }
         Command::Explain { key } => hulse_config::explain(&key)?,
     };
@@ -71,7 +72,8 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
 }
 
 impl Given {
-    /// Warns on the way: a mistyped key may be the cause of the error that follows.
+    /// Reads the configuration and prints its warnings right away, because a mistyped key may be the cause of a later
+    /// error.
     fn read(&self) -> Result<Values, AnyError> {
         let values = Values::read(self.process, self.conf.as_deref(), &self.sets)?;
         for warning in values.warnings() {

@@ -1,8 +1,9 @@
-//! The socket in the data folder: how the owner of the data orders something from the server that holds them, whatever its ports and
-//! whoever may use those.
+//! The control socket in the data directory. The owner of the data uses it to send commands to the running server,
+//! independently of the server's ports and authentication.
 //!
-//! An order is one line of words, ended by a zero byte because a path may hold anything else: `copy PATH`. It is answered with lines:
-//! `progress COPIED TOTAL` now and then, at the end `done COPIED` or `failed TEXT`. Whoever closes the connection calls the order off.
+//! A command is terminated by a zero byte, because a path may contain any other byte: `copy PATH`. The server responds
+//! with lines: `progress COPIED TOTAL` periodically, and finally `done COPIED` or `failed TEXT`. Closing the connection
+//! cancels the command.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead, BufReader, Write};
@@ -24,22 +25,23 @@ use tracing::{info, warn};
 
 use crate::backup::{BackupError, Progress, Running};
 
-/// Name of the socket in the data folder.
+/// The name of the socket in the data directory.
 const SOCKET: &str = "CONTROL";
-/// The longest order: a word and a path.
+/// The maximum length of a command: one word and a path.
 const MAX_ORDER_BYTES: usize = 8 << 10;
-/// How long an order may take to arrive, and its answer to be taken.
+/// The timeout for receiving a command, and for sending its result.
 const ORDER_TIME: Duration = Duration::from_secs(10);
-/// How often progress is told.
+/// The interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The path of the socket that the kernel takes: it may have 107 bytes, and that of a data folder more. `folder` is the open data folder.
+/// Returns a path to the socket that is short enough for the kernel. A socket path is limited to 107 bytes, and the
+/// path of a data directory may be longer. `folder` is the open data directory.
 fn short_path(root: &Path, folder: &File) -> PathBuf {
     let short = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
     if short.exists() { short.join(SOCKET) } else { root.join(SOCKET) }
 }
 
-/// Takes orders until it is stopped.
+/// The server side of the control socket. It serves commands until it is stopped.
 pub(crate) struct Control {
     socket: PathBuf,
     stop: watch::Sender<bool>,
@@ -47,7 +49,8 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    /// `data`: what this process holds. Without a socket the server does all but this, so that a failure is no more than a warning.
+    /// Starts serving commands for the storage in `data`. The server works without the socket, so a failure is only
+    /// logged as a warning.
     pub(crate) fn serve(data: Running) -> Option<Control> {
         let socket = data.root.join(SOCKET);
         match listen(&data.root) {
@@ -57,28 +60,28 @@ impl Control {
                 Some(Control { socket, stop, serving })
             }
             Err(error) => {
-                warn!(socket = %socket.display(), %error, "cannot listen there: `hulse backup` works only while this server does not");
+                warn!(socket = %socket.display(), %error, "cannot listen on the control socket; `hulse backup` will only work while this server is stopped");
                 None
             }
         }
     }
 
-    /// Calls off what is being done, and waits until its traces are gone. Nobody is served from then on.
+    /// Cancels any running backup, waits until its partial copy is removed, and accepts no further commands.
     pub(crate) async fn stop(self) {
         let _ = self.stop.send(true);
         if let Err(error) = self.serving.await {
-            warn!(%error, "the task that takes orders failed");
+            warn!(%error, "the control socket task failed");
         }
-        // If it stays, the next start replaces it.
+        // If the socket file is left behind, the next start replaces it.
         let _ = fs::remove_file(&self.socket);
     }
 }
 
-/// The socket, and the user whom it belongs to.
+/// Binds the socket and returns it with the uid of its owner.
 fn listen(root: &Path) -> io::Result<(UnixListener, u32)> {
     let folder = File::open(root)?;
     let path = short_path(root, &folder);
-    // The folder is ours, so nobody listens at what is there.
+    // This process holds the directory's lock, so an existing socket file is stale.
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -93,31 +96,33 @@ async fn take_orders(listener: UnixListener, owner: u32, data: Arc<Running>, mut
     let copying = Arc::new(Mutex::new(()));
     let mut connections = JoinSet::new();
     loop {
-        // Stopping comes first. A dropped `accept` loses no connection: it stays in the queue, and goes with the socket.
+        // Shutdown has priority. Dropping `accept` loses no connection: it stays in the listen queue and is closed with
+        // the socket.
         let accepted = tokio::select! {
             biased;
             _ = stopped.changed() => break,
             accepted = listener.accept() => accepted,
         };
         let Ok((connection, _)) = accepted else {
-            // Out of files, as a rule.
+            // The usual cause is running out of file descriptors.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
         while connections.try_join_next().is_some() {}
         let (data, copying, stopped) = (data.clone(), copying.clone(), stopped.clone());
         connections.spawn(async move {
-            // Between the making of the socket and its closing to others somebody else may have come in.
+            // Check the peer's uid: another user may have connected between binding the socket and restricting its
+            // permissions.
             let is_owner = connection.peer_cred().is_ok_and(|peer| [0, owner].contains(&peer.uid()));
             if is_owner && let Err(error) = answer(connection, data, &copying, stopped).await {
-                info!(%error, "whoever gave an order does not wait for the answer");
+                info!(%error, "the control socket client disconnected before it got a response");
             }
         });
     }
     while connections.join_next().await.is_some() {}
 }
 
-/// Reads one order and carries it out.
+/// Reads one command and executes it.
 async fn answer(
     mut connection: UnixStream,
     data: Arc<Running>,
@@ -133,7 +138,7 @@ async fn answer(
         }
         io::Result::Ok(())
     });
-    // Stopping comes first: an order that has not arrived whole is dropped with its connection.
+    // Shutdown has priority: an incomplete command is dropped with its connection.
     tokio::select! {
         biased;
         _ = stopped.changed() => return Ok(()),
@@ -141,10 +146,10 @@ async fn answer(
     }
     let target = order.strip_prefix(b"copy ").and_then(|order| order.strip_suffix(b"\0"));
     let Some(target) = target.map(|path| PathBuf::from(std::ffi::OsString::from_vec(path.to_vec()))) else {
-        return connection.write_all(b"failed this version of the server does not know the order\n").await;
+        return connection.write_all(b"failed this version of the server does not support the command\n").await;
     };
     let Ok(_copying) = copying.try_lock() else {
-        return connection.write_all(b"failed another copy is being taken: wait until it is done\n").await;
+        return connection.write_all(b"failed another backup is running: wait until it is done\n").await;
     };
     let answer = match copy(&mut connection, data, target, stopped).await {
         Ok(copied) => format!("done {copied}\n"),
@@ -153,7 +158,8 @@ async fn answer(
     tokio::time::timeout(ORDER_TIME, connection.write_all(answer.as_bytes())).await?
 }
 
-/// Copies on a thread of its own, and tells how far that is. Called off, it is waited for all the same: until it has removed its traces.
+/// Runs the backup on its own thread and reports its progress. A cancelled backup is still awaited, until it has
+/// removed its partial copy.
 async fn copy(
     connection: &mut UnixStream,
     data: Arc<Running>,
@@ -163,16 +169,16 @@ async fn copy(
     let is_called_off = Arc::new(AtomicBool::new(false));
     let (progress, seen) = watch::channel(Progress::default());
     let (done, mut copied) = oneshot::channel();
-    info!(target = %target.display(), "copying the data");
+    info!(target = %target.display(), "backup started");
     let thread = {
         let (is_called_off, target) = (is_called_off.clone(), target.clone());
         let report = move |now: Progress| {
             progress.send_replace(now);
-            if is_called_off.load(Ordering::Relaxed) { Err(io::Error::other("it was called off")) } else { Ok(()) }
+            if is_called_off.load(Ordering::Relaxed) { Err(io::Error::other("the backup was cancelled")) } else { Ok(()) }
         };
         let copy = move || {
             let mut report = report;
-            // The other end waits for it.
+            // The receiver always waits for the result.
             let _ = done.send(data.copy(&target, &mut report));
         };
         std::thread::Builder::new().name("backup".to_owned()).spawn(copy)
@@ -182,7 +188,8 @@ async fn copy(
     let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
     let mut rest = [0; 1];
     let result = loop {
-        // The end comes first. Nothing is lost by dropping the others: the connection says nothing more but that it is closed.
+        // Completion has priority. Dropping the other branches loses nothing: the client sends no more data and can
+        // only close the connection.
         tokio::select! {
             biased;
             result = &mut copied => break result,
@@ -194,31 +201,31 @@ async fn copy(
             }
             _ = tick.tick() => {
                 let Progress { copied, total } = *seen.borrow();
-                // Whoever does not read it misses it.
+                // A client that does not read misses this progress line.
                 let _ = connection.try_write(format!("progress {copied} {total}\n").as_bytes());
             }
         }
     };
-    let result = result.unwrap_or_else(|_| Err(failed(io::Error::other("the thread that copies panicked"))));
+    let result = result.unwrap_or_else(|_| Err(failed(io::Error::other("the backup thread panicked"))));
     match &result {
-        Ok(bytes) => info!(target = %target.display(), bytes, "copied the data"),
-        Err(error) => info!(target = %target.display(), error = cli_tools::chain(error), "the data were not copied"),
+        Ok(bytes) => info!(target = %target.display(), bytes, "backup finished"),
+        Err(error) => info!(target = %target.display(), error = cli_tools::chain(error), "backup failed"),
     }
     result
 }
 
-/// Why an order was not carried out.
+/// The reason why a command on the control socket failed.
 #[derive(Debug, Error)]
 pub(crate) enum OrderError {
-    #[error("cannot reach the server on the data folder `{}`: it is still starting, or of a version without `hulse backup`; stop it to take a copy", root.display())]
+    #[error("cannot reach the server that uses the data directory `{}`: it is still starting, or its version does not support `hulse backup`; stop it to take a backup", root.display())]
     NobodyListens { root: PathBuf, source: io::Error },
     #[error("{text}")]
     Failed { text: String },
-    #[error("the server ended before the copy was whole: `{}` is of no use, delete it and take another", target.display())]
+    #[error("the server exited before the backup was complete: `{}` is unusable; delete it and take a new backup", target.display())]
     Ended { target: PathBuf },
 }
 
-/// Lets the server that holds the data folder copy it, and waits for that. The length of the copy in bytes.
+/// Asks the server that holds the data directory for a backup and waits for it. Returns the size of the copy in bytes.
 pub(crate) fn order_copy(root: &Path, target: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<u64, OrderError> {
     let nobody = |source| OrderError::NobodyListens { root: root.to_owned(), source };
     let folder = File::open(root).map_err(nobody)?;

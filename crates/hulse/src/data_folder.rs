@@ -1,4 +1,4 @@
-//! Who owns a data folder, and whether this version may open it.
+//! Locks a data directory, and checks that this version supports its format.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,53 +8,53 @@ use std::sync::Arc;
 use disk::{OpenDiskError, RealDisk};
 use thiserror::Error;
 
-/// Names the folder's layout. A file of its own, so that a folder says what it is before anything in it is opened.
+/// The file that names the directory's format. It is a separate file so that the directory can be identified before
+/// anything in it is opened.
 const FORMAT_FILE: &str = "FORMAT";
 /// First words of [`FORMAT_FILE`]; the number that follows is the version of the layout.
 const FORMAT_NAME: &str = "hulse data folder";
 /// The newest layout this version writes and reads.
 const FORMAT_VERSION: u32 = 1;
-/// What [`FORMAT_FILE`] is called while the folder is becoming a copy of another one: it is no data folder before it is whole.
+/// The name of [`FORMAT_FILE`] while a backup is being written to the directory. An incomplete backup must not look
+/// like a data directory.
 const UNFINISHED_FILE: &str = "UNFINISHED-COPY";
-/// Written by [`RealDisk`], which holds the folder for us.
+/// The lock file that [`RealDisk`] creates to hold the directory for this process.
 const LOCK_FILE: &str = "LOCK";
 
-/// Why a folder was refused. Nothing in it was changed.
+/// The reason why a directory was rejected. Nothing in it was changed.
 #[derive(Debug, Error)]
 pub(crate) enum DataFolderError {
     #[error(transparent)]
     Unusable(#[from] OpenDiskError),
     #[error(
-        "{} is not empty and is not a hulse data folder (no {FORMAT_FILE} file); choose an empty folder (--data-dir, or the key that names it)",
+        "{} is not empty and is not a hulse data directory (no {FORMAT_FILE} file); choose an empty directory with --data-dir or the corresponding configuration key",
         root.display()
     )]
     Foreign { root: PathBuf },
     #[error(
-        "{} is a copy that was not finished: delete it, and take another with `hulse backup`",
+        "{} is a backup that was not finished: delete it, and take a new one with `hulse backup`",
         root.display()
     )]
     Unfinished { root: PathBuf },
     #[error(
-        "`{}` is not as hulse wrote it: restore it from a copy (it holds the line `{FORMAT_NAME} {FORMAT_VERSION}`), or choose an \
-         empty folder",
+        "`{}` is corrupt: restore it from a backup (it must contain the line `{FORMAT_NAME} {FORMAT_VERSION}`), or choose an empty directory",
         file.display()
     )]
     BadFormat { file: PathBuf },
     #[error(
-        "the data folder {} has format version {found}, this version of hulse reads up to {FORMAT_VERSION}; \
-         run the newer hulse that wrote it",
+        "the data directory {} has format version {found}, but this version of hulse reads up to {FORMAT_VERSION}; run the newer hulse that wrote it",
         root.display()
     )]
     Newer { root: PathBuf, found: u32 },
-    #[error("cannot use the data folder {}", root.display())]
+    #[error("cannot use the data directory {}", root.display())]
     Io { root: PathBuf, source: io::Error },
 }
 
-/// Beginnings of the names that a folder has before anything was kept in it.
+/// Name prefixes of the files that a directory contains before any data is stored in it.
 pub(crate) const MARKS: &[&str] = &[LOCK_FILE, FORMAT_FILE, "direct-io.probe"];
 
-/// Takes the folder for this process, creating it if needed. With `wipe`, what a former run left is removed first; a
-/// folder that is not ours is never wiped.
+/// Locks the directory for this process, creating it if needed. With `wipe`, the data of earlier runs is removed first.
+/// A directory that is not a Hulse data directory is never wiped.
 pub(crate) fn open(root: &Path, wipe: bool) -> Result<Arc<RealDisk>, DataFolderError> {
     let io = |source| DataFolderError::Io { root: root.to_owned(), source };
     check_format(root)?;
@@ -66,7 +66,7 @@ pub(crate) fn open(root: &Path, wipe: bool) -> Result<Arc<RealDisk>, DataFolderE
     Ok(Arc::new(disk))
 }
 
-/// Whether this version may open the folder, or make it one.
+/// Checks that the directory is a data directory that this version supports, or that it can become one.
 pub(crate) fn check_format(root: &Path) -> Result<(), DataFolderError> {
     let io = |source| DataFolderError::Io { root: root.to_owned(), source };
     match fs::read(root.join(FORMAT_FILE)) {
@@ -83,7 +83,7 @@ pub(crate) fn check_format(root: &Path) -> Result<(), DataFolderError> {
             Err(DataFolderError::Unfinished { root: root.to_owned() })
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // The lock file alone is what a first start leaves that was killed before it wrote the format.
+            // A first start that was killed before it wrote the format file leaves only the lock file.
             let names = match fs::read_dir(root) {
                 Ok(names) => names,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -99,7 +99,7 @@ pub(crate) fn check_format(root: &Path) -> Result<(), DataFolderError> {
     }
 }
 
-/// The format file appears whole or not at all, and before anything else in the folder.
+/// Writes the format file atomically, before any data is stored in the directory.
 fn write_format(root: &Path) -> io::Result<()> {
     let path = root.join(FORMAT_FILE);
     if path.exists() {
@@ -113,12 +113,13 @@ fn write_format(root: &Path) -> io::Result<()> {
     File::open(root)?.sync_all()
 }
 
-/// Whether the folder is becoming a copy, or was when that was broken off.
+/// Returns whether the directory holds a backup that is in progress or was interrupted.
 pub(crate) fn is_unfinished(root: &Path) -> bool {
     root.join(UNFINISHED_FILE).exists()
 }
 
-/// Marks an empty folder as one that is becoming a copy of `source`, durably; `AlreadyExists` if it is becoming one already.
+/// Durably marks an empty directory as an unfinished backup of `source`. Fails with `AlreadyExists` if it is marked
+/// already.
 pub(crate) fn begin_copy(source: &Path, root: &Path) -> io::Result<()> {
     let format = fs::read(source.join(FORMAT_FILE))?;
     let path = root.join(UNFINISHED_FILE);
@@ -130,7 +131,8 @@ pub(crate) fn begin_copy(source: &Path, root: &Path) -> io::Result<()> {
     marked
 }
 
-/// Makes the copy a data folder, durably. Everything in it is durable, but for the names in `root` itself.
+/// Durably turns a backup into a data directory. Everything in it must be durable already, except for the directory
+/// entries of `root` itself.
 pub(crate) fn end_copy(root: &Path) -> io::Result<()> {
     let folder = File::open(root)?;
     folder.sync_all()?;
@@ -138,11 +140,12 @@ pub(crate) fn end_copy(root: &Path) -> io::Result<()> {
     folder.sync_all()
 }
 
-/// Empties a folder that was becoming a copy. The mark goes last, so that what is left is known for what it is.
+/// Empties the directory of an unfinished backup. The marker file is removed last, so that any remains are still
+/// recognized as unfinished.
 pub(crate) fn discard_copy(root: &Path) -> io::Result<()> {
     let unfinished = root.join(UNFINISHED_FILE);
     if !unfinished.exists() {
-        // It was whole, but that could not be made durable.
+        // The backup was complete, but its completion could not be made durable.
         fs::rename(root.join(FORMAT_FILE), &unfinished)?;
     }
     remove_all(root)?;
@@ -153,7 +156,8 @@ pub(crate) fn discard_copy(root: &Path) -> io::Result<()> {
 fn remove_all(root: &Path) -> io::Result<()> {
     for entry in fs::read_dir(root)? {
         let entry = entry?;
-        // The format stays to the end: a wipe that is cut short must leave a folder that is still known as ours.
+        // The format file is removed last: an interrupted wipe must leave a directory that is still recognized as a
+        // data directory.
         if [LOCK_FILE, FORMAT_FILE, UNFINISHED_FILE].iter().any(|name| entry.file_name() == *name) {
             continue;
         }

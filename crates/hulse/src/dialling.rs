@@ -1,4 +1,4 @@
-//! How a broker reaches bookies and other brokers: with TLS or without, and as whom.
+//! TLS settings and credentials for a broker's outgoing connections to bookies and other brokers.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,32 +8,31 @@ use hulse_config::{Between, BookieTls, limit};
 use thiserror::Error;
 use tls::{ClientSettings, ClientTls, Identity, Speaking, TlsError};
 
-/// Keys that are wrong together, or files.
+/// An invalid combination of TLS keys, or an unusable certificate or key file.
 #[derive(Debug, Error)]
 pub(crate) enum DiallingError {
-    #[error("{key} is set, but {switch} does not say whether TLS is used: set it to true or to false")]
+    #[error("{key} is set, but {switch} is not set: set it to true or to false to enable or disable TLS")]
     Unsaid { key: &'static str, switch: &'static str },
     #[error(
-        "{key}={given} is not possible: expected PEM. `openssl pkcs12 -in STORE.p12 -nodes -out FILE.pem` makes it of a key store, and \
-         `keytool -importkeystore -srckeystore STORE.jks -destkeystore STORE.p12 -deststoretype PKCS12` that of an older one"
+        "{key}={given} is not supported: expected PEM; convert a PKCS12 key store with `openssl pkcs12 -in STORE.p12 -nodes -out FILE.pem`, and a JKS key store first with `keytool -importkeystore -srckeystore STORE.jks -destkeystore STORE.p12 -deststoretype PKCS12`"
     )]
     NotPem { key: &'static str, given: String },
     #[error(
-        "bookies are to be reached with TLS: name the authorities of their certificates with bookkeeperTLSTrustCertsFilePath (PEM)"
+        "TLS to bookies needs the CA certificates that verify them: set bookkeeperTLSTrustCertsFilePath (PEM)"
     )]
     NobodyTrusted,
-    #[error("{set} is set, but not {missing}: a certificate is shown with its key")]
+    #[error("{set} is set, but not {missing}: a client certificate and its private key must be set together")]
     Half { set: &'static str, missing: &'static str },
-    #[error("cannot use TLS to reach {whom}")]
+    #[error("cannot set up TLS for connections to {whom}")]
     Tls { whom: &'static str, source: TlsError },
-    #[error("brokerClientAuthenticationPlugin shows a certificate, which needs TLS: set {switch}=true")]
+    #[error("brokerClientAuthenticationPlugin authenticates with a client certificate, which needs TLS: set {switch}=true")]
     Certificate { switch: &'static str },
 }
 
 /// A key with its value.
 type Given<'a> = (&'static str, &'a str);
 
-/// `None`: bookies are reached in clear text.
+/// Builds the TLS client for connections to bookies. Returns `None` if they are in plaintext.
 pub(crate) fn to_bookies(keys: &BookieTls) -> Result<Option<ClientTls>, DiallingError> {
     let either = |key: &'static str, one, other| (key, if str::is_empty(one) { other } else { one });
     let trusted = either("bookkeeperTLSTrustCertsFilePath", &keys.trusted, &keys.factory_trusted);
@@ -62,12 +61,13 @@ pub(crate) fn to_bookies(keys: &BookieTls) -> Result<Option<ClientTls>, Dialling
     Ok(Some(ClientTls::new(settings).map_err(|source| DiallingError::Tls { whom: "bookies", source })?))
 }
 
-/// Other brokers, over HTTP and the binary protocol. `credentials`: what this one shows them.
+/// Builds the options for HTTP and binary-protocol connections to other brokers. `credentials` authenticate this broker
+/// to them.
 pub(crate) fn to_brokers(keys: &Between, credentials: Credentials) -> Result<ClientOptions, DiallingError> {
     to_brokers_by(("brokerClientTlsEnabled", keys.is_on.0), keys, credentials)
 }
 
-/// The same where another key says whether TLS is used.
+/// Like [`to_brokers`], but `switch` is the key that enables TLS, with its value.
 pub(crate) fn to_brokers_by(
     switch: (&'static str, Option<bool>),
     keys: &Between,
@@ -93,7 +93,8 @@ pub(crate) fn to_brokers_by(
     Ok(ClientOptions { tls: Some(ClientTls::new(settings).map_err(failed)?), credentials, ..ClientOptions::default() })
 }
 
-/// Details without their switch are a question: the original would go on in clear text.
+/// Returns whether TLS is enabled. A TLS file without its switch is an error, because the intent is unclear; Pulsar
+/// would silently use plaintext.
 fn is_on((switch, is_on): (&'static str, Option<bool>), details: &[Given<'_>]) -> Result<bool, DiallingError> {
     match details.iter().find(|(_, value)| is_on.is_none() && !value.is_empty()) {
         Some((key, _)) => Err(DiallingError::Unsaid { key, switch }),
@@ -119,7 +120,7 @@ mod tests {
     use super::*;
     use hulse_config::{Of, Values};
 
-    /// What is said about keys that are wrong, or whether TLS is used.
+    /// Checks that the keys in `sets` give the expected error, or enable TLS as expected.
     fn check(sets: &str, expected: Result<bool, &str>, dial: impl Fn(&Values) -> Result<bool, DiallingError>) {
         let given: Vec<String> = sets.split_whitespace().map(str::to_owned).collect();
         let values = Values::collect(Of::Broker, None, std::iter::empty(), &given).unwrap();

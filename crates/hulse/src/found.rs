@@ -1,16 +1,16 @@
-//! What opening a log found, as lines for the operator.
+//! Logs the result of opening a bookie's log: corruption, a torn last commit, and a summary.
 
 use bookie::Recovered;
 use tracing::{error, info, warn};
 
-/// `consequence`: what damage keeps from working, in the words of the process.
+/// Logs `recovered`. `consequence` describes the effect of corruption in this kind of process.
 pub(crate) fn report(recovered: &Recovered, consequence: &str) {
     for damage in &recovered.damage {
         error!(
             file = %damage.path.display(),
             offset = damage.offset,
             bytes = damage.len,
-            "damage in the log: what lies there is not served, and {consequence} unless started with --accept-log-loss"
+            "corruption in the log: the affected entries are not served, and {consequence} unless started with --accept-log-loss"
         );
     }
     if let Some(torn) = &recovered.torn {
@@ -18,8 +18,7 @@ pub(crate) fn report(recovered: &Recovered, consequence: &str) {
             file = %torn.path.display(),
             offset = torn.offset,
             bytes = torn.len,
-            "the last commit of the log is not whole and is dropped: a crash cut it short before anybody was told that it was \
-             durable, unless the file was damaged since"
+            "the last commit of the log is incomplete and was dropped: a crash interrupted it before it was acknowledged, unless the file was corrupted later"
         );
     }
     info!(

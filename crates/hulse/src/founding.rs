@@ -1,4 +1,4 @@
-//! `hulse initialize-cluster-metadata`: what a cluster needs before its first broker starts.
+//! `hulse initialize-cluster-metadata`: creates the metadata that a cluster needs before its first broker starts.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,78 +12,78 @@ use serde_json::Value;
 
 use crate::process::{AnyError, stop_signal};
 
-/// Names and meanings are the original's.
+/// The options have the same names and meanings as in Pulsar.
 #[derive(Debug, Parser)]
 #[command(after_help = "\
-Run it once for each cluster; once more it changes nothing that is there. Then start bookies and brokers:
+Run this once for each cluster; running it again leaves existing metadata unchanged. Then start bookies and brokers:
   hulse initialize-cluster-metadata -c demo -md zk:zk1:2181,zk2:2181 -uw http://pulsar:8080 -ub pulsar://pulsar:6650")]
 pub(crate) struct Args {
     /// Name of the new cluster
     #[arg(short = 'c', long)]
     cluster: String,
-    /// Where its metadata will be: zk:host:2181,host:2181 or etcd:http://host:2379 (-md)
+    /// URL of the cluster's metadata store: zk:host:2181,host:2181 or etcd:http://host:2379 (-md)
     #[arg(long, value_name = "URL", required_unless_present = "zookeeper")]
     metadata_store: Option<Address>,
-    /// Older form of the same (-zk)
+    /// Legacy form of --metadata-store (-zk)
     #[arg(long, value_name = "HOST:PORT,…", hide = true)]
     zookeeper: Option<Address>,
-    /// Certificates and login for that store, as metadataStoreConfigPath names them (-mscp)
+    /// File with TLS certificates and credentials for the metadata store, as for metadataStoreConfigPath (-mscp)
     #[arg(long, value_name = "FILE")]
     metadata_store_config_path: Option<PathBuf>,
-    /// Where tenants, namespaces and clusters are, if several clusters share them (-cms)
+    /// URL of the configuration store, if several clusters share tenants, namespaces and clusters (-cms)
     #[arg(long, value_name = "URL")]
     configuration_metadata_store: Option<Address>,
-    /// Older form of the same (-cs)
+    /// Legacy form of --configuration-metadata-store (-cs)
     #[arg(long, value_name = "HOST:PORT,…", hide = true, alias = "global-zookeeper")]
     configuration_store: Option<Address>,
-    /// Certificates and login for that one (-cmscp)
+    /// File with TLS certificates and credentials for the configuration store (-cmscp)
     #[arg(long, value_name = "FILE")]
     configuration_metadata_store_config_path: Option<PathBuf>,
-    /// Where clients and other clusters will reach its admin REST: http://host:8080 (-uw)
+    /// URL of the cluster's admin REST API for clients and other clusters: http://host:8080 (-uw)
     #[arg(long, value_name = "URL", value_parser = url("http://"))]
     web_service_url: String,
-    /// The same with TLS (-tw)
+    /// HTTPS URL of the cluster's admin REST API (-tw)
     #[arg(long, value_name = "URL", value_parser = url("https://"))]
     web_service_url_tls: Option<String>,
-    /// Where clients will reach its brokers: pulsar://host:6650 (-ub)
+    /// URL at which clients reach the cluster's brokers: pulsar://host:6650 (-ub)
     #[arg(long, value_name = "URL", value_parser = url("pulsar://"))]
     broker_service_url: Option<String>,
-    /// The same with TLS (-tb)
+    /// URL at which clients reach the cluster's brokers over TLS (-tb)
     #[arg(long, value_name = "URL", value_parser = url("pulsar+ssl://"))]
     broker_service_url_tls: Option<String>,
-    /// Other clusters reach its brokers with TLS (-te)
+    /// Whether other clusters connect to this cluster's brokers over TLS (-te)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     tls_enable: Option<bool>,
-    /// How other clusters authenticate themselves there
+    /// Authentication plugin that other clusters use to connect to this cluster
     #[arg(long, value_name = "CLASS")]
     auth_plugin: Option<String>,
-    /// Parameters of the same
+    /// Parameters of the authentication plugin
     #[arg(long, value_name = "TEXT")]
     auth_parameters: Option<String>,
-    /// A proxy before its brokers (-pu)
+    /// URL of a proxy in front of the cluster's brokers (-pu)
     #[arg(long, value_name = "URL")]
     proxy_url: Option<String>,
-    /// What that proxy speaks: SNI (-pp)
+    /// Protocol of the proxy: SNI (-pp)
     #[arg(long, value_name = "PROTOCOL")]
     proxy_protocol: Option<String>,
-    /// Bundles of the namespace public/default; 16 if nobody says (-bn)
+    /// Number of bundles of the namespace public/default; 16 by default (-bn)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     default_namespace_bundle_number: Option<u32>,
-    /// How many coordinators of transactions there will be
+    /// Number of transaction coordinators
     #[arg(long, value_name = "COUNT", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..))]
     initial_num_transaction_coordinators: u32,
-    /// Has no effect: there is no table service
+    /// Has no effect: Hulse has no table service
     #[arg(long, value_name = "COUNT", hide = true)]
     initial_num_stream_storage_containers: Option<u32>,
-    /// Bookies that are there already and register elsewhere: nothing is prepared for new ones
+    /// Metadata URI of an existing BookKeeper cluster; if set, no BookKeeper metadata is created
     #[arg(long, value_name = "URI", alias = "bookkeeper-metadata-service-uri")]
     existing_bk_metadata_service_uri: Option<String>,
-    /// Of the session while it works
+    /// Timeout of this command's metadata session
     #[arg(long, value_name = "MS", default_value_t = 30_000, hide = true)]
     zookeeper_session_timeout_ms: u32,
 }
 
-/// Reads an address that others will be told: with this scheme, then hosts and ports.
+/// Returns a parser for an advertised URL: `scheme` followed by hosts and ports.
 fn url(scheme: &'static str) -> impl Fn(&str) -> Result<String, String> + Clone {
     move |text| match text.strip_prefix(scheme) {
         Some(places) if !places.is_empty() && !places.contains("://") => Ok(text.to_owned()),
@@ -94,7 +94,7 @@ fn url(scheme: &'static str) -> impl Fn(&str) -> Result<String, String> + Clone 
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async {
-        // Any order is right: what is left half-way is completed by the next run.
+        // The branch order does not matter: the next run completes an interrupted initialization.
         tokio::select! {
             result = found(args) => result,
             signal = stop_signal() => Err(format!("stopped by {} before the cluster was set up: run it again", signal?).into()),

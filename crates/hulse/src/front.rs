@@ -1,5 +1,6 @@
-//! The front of a broker, the same in `hulse standalone` and `hulse broker`: its ports, the broker behind them, its doors, and the
-//! order in which they start and stop. What lies behind it, metadata and bookies, is the process's own.
+//! The client-facing part of a broker, shared by `hulse standalone` and `hulse broker`: the ports, the broker, its
+//! listeners, and the order in which they start and stop. Each process provides the metadata store and the bookies
+//! itself.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -26,78 +27,78 @@ use crate::process::{self, AnyError};
 use crate::samples;
 use crate::tls_ports::{self, TlsPortError};
 
-/// The version of the original whose behaviour clients are told to expect.
+/// The Pulsar version that is reported to clients.
 const ORIGINAL_VERSION: &str = "4.0.1";
 
-/// Ports that are taken and not served yet.
+/// Ports that are bound but not served yet.
 pub(crate) struct Ports {
-    /// Where both listen.
+    /// The address on which the binary-protocol and HTTP ports listen.
     pub(crate) address: IpAddr,
-    /// `None`: there is only the one for TLS.
+    /// The plaintext binary-protocol port. `None` if only the TLS port is open.
     native: Option<TcpListener>,
     native_tls: Option<(TcpListener, ServerTls)>,
-    /// `None`: there is only the one for HTTPS.
+    /// The plaintext HTTP port. `None` if only the HTTPS port is open.
     web: Option<TcpListener>,
     web_tls: Option<(TcpListener, ServerTls)>,
-    /// Of `bindAddresses`, by the name of their listener: each name has a door of its own.
+    /// The binary-protocol ports of `bindAddresses`, by listener name. Each name gets its own Pulsar listener.
     named: BTreeMap<String, Vec<Port>>,
     further_web: Vec<(TcpListener, Option<ServerTls>)>,
     web_limits: admin::Limits,
     max_half_open: Option<usize>,
     texts: pulsar_listener::TextLimits,
     doorkeepers: Doorkeepers,
-    /// What this broker shows to others.
+    /// The credentials and TLS settings for connections to other brokers.
     between_brokers: ClientOptions,
 }
 
-/// Shown where strangers may come in.
-const OPEN: &str = "everybody who reaches this address can read, change and delete everything: set authenticationEnabled=true \
-                    (and authenticationProviders), or bindAddress=127.0.0.1";
+/// The warning that is shown if a non-loopback address is served without authentication.
+const OPEN: &str = "anyone who can reach this address can read, change and delete everything: set authenticationEnabled=true (and authenticationProviders), or bindAddress=127.0.0.1";
 
-/// Why the ports cannot be had.
+/// The reason why the ports cannot be opened.
 #[derive(Debug, Error)]
 pub(crate) enum PortError {
     #[error("cannot listen on {address} ({key}); another program may use the port: choose one with --set {key}=PORT")]
     Listen { key: &'static str, address: SocketAddr, source: std::io::Error },
     #[error(
-        "cannot listen on {address} (bindAddresses): it needs an address of this machine, and a port that nothing else has"
+        "cannot listen on {address} (bindAddresses): it must be an address of this machine with a port that is not in use"
     )]
     Further { address: SocketAddr, source: std::io::Error },
     #[error(
-        "bindAddresses has a port for `{listener}`: add the address that its clients are told to advertisedListeners"
+        "bindAddresses has a port for `{listener}`: add the address for its clients to advertisedListeners"
     )]
     NotAdvertised { listener: String },
     #[error(transparent)]
     Tls(#[from] TlsPortError),
-    #[error("clients could not prove who they are")]
+    #[error("cannot set up client authentication")]
     Doorkeepers(#[from] BadSettings),
-    #[error("this broker could not prove to others who it is")]
+    #[error("cannot load the credentials with which this broker authenticates to other brokers")]
     OwnCredentials(#[from] OwnCredentialsError),
     #[error(transparent)]
     Dialling(#[from] DiallingError),
 }
 
-/// What only the process knows of its broker.
+/// The settings of a broker that depend on the kind of process it runs in.
 pub(crate) struct Place {
     pub(crate) cluster: String,
-    /// What clients are told.
+    /// The host that is advertised to clients.
     pub(crate) host: String,
-    /// It is a cluster by itself: what a new cluster needs is created, and clients stay with the address that they used.
+    /// Whether the broker is a cluster by itself. It then initializes the cluster, and clients keep using the address
+    /// they connected to.
     pub(crate) is_alone: bool,
     pub(crate) web_sockets: bool,
     pub(crate) transactions: bool,
     pub(crate) metadata_url: String,
-    /// Where tenants, namespaces and clusters are.
+    /// The URL of the configuration store, which holds tenants, namespaces and clusters.
     pub(crate) configuration_url: String,
-    /// Empty: those that are registered.
+    /// The bookies that the admin API lists. If empty, it lists the registered ones.
     pub(crate) bookies: Vec<String>,
-    /// Every published key with the value in force.
+    /// Every supported configuration key with its effective value.
     pub(crate) runtime: Vec<(&'static str, String)>,
 }
 
-/// A broker that serves.
+/// A running broker with its listeners.
 pub(crate) struct Front {
-    /// Where strangers may come in without a word.
+    /// A non-loopback address that is served without authentication, if there is one.
     open_at: Option<IpAddr>,
     broker: Broker,
     doors: Vec<NativeDoor>,
@@ -106,7 +107,7 @@ pub(crate) struct Front {
     sockets: Option<WebSockets>,
 }
 
-/// What the keys say about ports, checked, before any is taken.
+/// The validated TLS and authentication settings of the ports, built before any port is bound.
 struct Checked {
     native_tls: Option<ServerTls>,
     web_tls: Option<ServerTls>,
@@ -135,7 +136,8 @@ impl Checked {
 }
 
 impl Ports {
-    /// To be called before anything is opened: a clash must not cost a recovery.
+    /// Binds all ports. Call this before opening the storage, so that a port conflict fails before a lengthy log
+    /// recovery.
     pub(crate) fn take(address: IpAddr, keys: &Serving, offer: &Offer) -> Result<Ports, PortError> {
         let max_files = process::max_open_files();
         let Checked { native_tls, web_tls, doorkeepers, between_brokers } = Checked::new(keys, offer)?;
@@ -171,7 +173,7 @@ impl Ports {
     }
 }
 
-/// What [`Ports::take`] and [`Front::open`] would refuse, whichever ports are free.
+/// Runs the configuration checks of [`Ports::bind`] and [`Frontend::open`] without binding any port.
 pub(crate) fn check(keys: &Serving, offer: &Offer) -> Result<(), AnyError> {
     Checked::new(keys, offer)?;
     hulse_config::first_listener(keys)?;
@@ -189,12 +191,13 @@ fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    // Thousands of clients may come back at once. The system has a limit of its own (`net.core.somaxconn`).
+    // Thousands of clients may reconnect at once. The kernel caps the backlog at `net.core.somaxconn`.
     socket.listen(16_384)?;
     Ok(socket.into())
 }
 
-/// They stand on a client of this broker, which connects with the first session and finds the brokers of other topics through it.
+/// Builds the WebSocket service. It uses a client of this broker, which connects when the first session starts and
+/// looks up other brokers' topics through it.
 fn sockets(keys: &Serving, own: &str, options: ClientOptions) -> Result<WebSockets, UrlError> {
     let settings = websocket::Settings {
         max_frame_bytes: keys.web_socket_max_frame_bytes.0 as usize,
@@ -207,7 +210,7 @@ fn sockets(keys: &Serving, own: &str, options: ClientOptions) -> Result<WebSocke
     Ok(WebSockets::new(Client::new(own.parse()?, options), settings))
 }
 
-/// Where this process reaches its own port in clear text.
+/// Returns the URL at which this process reaches its own plaintext port.
 fn from_within(port: SocketAddr) -> String {
     let host = match port.ip() {
         ip if ip.is_unspecified() && ip.is_ipv4() => IpAddr::from(Ipv4Addr::LOCALHOST),
@@ -218,8 +221,8 @@ fn from_within(port: SocketAddr) -> String {
 }
 
 impl Front {
-    /// `founded`: called when what a new cluster needs is there, and before anybody is served. `more_samples`: of what lies behind the
-    /// broker, for `/metrics`.
+    /// Starts the broker and its listeners. `on_initialized` is called once the cluster's initial metadata exists and
+    /// before any client is served. `more_samples` provides the storage metrics for `/metrics`.
     pub(crate) async fn open(
         ports: Ports,
         place: Place,
@@ -245,7 +248,7 @@ impl Front {
             hulse_config::first_listener(keys)?.cloned().unwrap_or_default();
         let (cluster, broker_id) = (place.cluster, own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
         let service_url_tls = broker_service_url_tls.or(secured);
-        // Without a port in clear text there is one address for everything.
+        // Without a plaintext port, the TLS address is used for everything.
         let service_url = broker_service_url.or(clear).or_else(|| service_url_tls.clone()).unwrap_or_default();
         let web_service_url_tls = broker_https_url.or(secured_web);
         let web_service_url = broker_http_url.or(clear_web).or_else(|| web_service_url_tls.clone()).unwrap_or_default();
@@ -327,7 +330,7 @@ impl Front {
         let (stop_web, web_stopped) = oneshot::channel::<()>();
         let web = tokio::spawn(async move {
             admin::serve(web_ports, ports.web_limits, admin, async {
-                // A dropped sender stops the door as well.
+                // Dropping the sender also stops the HTTP listener.
                 let _ = web_stopped.await;
             })
             .await
@@ -335,7 +338,8 @@ impl Front {
         Ok(Front { open_at, broker, doors, web, stop_web, sockets })
     }
 
-    /// Tells whoever started the process where it serves; `more`: one line about what lies behind it.
+    /// Prints the ready message with the service URLs. `more` is one additional line about the process's storage or
+    /// cluster.
     pub(crate) fn announce(&self, more: &str) {
         let config = self.broker.config();
         let (url, web) = (&config.service_url, &config.web_service_url);
@@ -347,7 +351,7 @@ impl Front {
             cli_tools::say(&format!("  WARNING   {address} is OPEN: {OPEN}"));
         }
         cli_tools::say(&format!("  try       curl {web}/admin/v2/brokers/health"));
-        // Test containers and scripts wait for this line of the original.
+        // Test containers and scripts wait for this line, which Pulsar prints.
         let (_, port) = config.broker_id.rsplit_once(':').unwrap_or_default();
         cli_tools::say(&format!(
             "messaging service is ready, bootstrap service port = {port}, broker url= {url}, cluster={}",
@@ -355,8 +359,8 @@ impl Front {
         ));
     }
 
-    /// Clients hear what became of their messages before their connections end; then the topics are closed. What lies behind is the
-    /// caller's to close.
+    /// Shuts down gracefully: clients get the outcome of their pending messages before their connections close, and
+    /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
         let Front { broker, doors, web, stop_web, sockets, .. } = self;
         let within: Duration = broker.settings().shutdown_timeout;
@@ -373,7 +377,7 @@ impl Front {
         })
         .await;
         if clean.is_err() {
-            warn!(?within, "the clean stop took too long and was cut short; nothing acknowledged is lost");
+            warn!(?within, "graceful shutdown timed out and was cut short; no acknowledged message is lost");
         }
         web.abort();
     }

@@ -1,4 +1,5 @@
-//! Ledgers whose metadata is gone but whose entries are still in the log: what a crash between the two deletions leaves.
+//! Garbage collection for `hulse standalone`: deletes ledgers whose metadata is gone but whose entries are still in the
+//! log, as after a crash between the two deletions.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tracing::warn;
 
-/// The ledgers of the bookie in this process, deleted the way the broker deletes them.
+/// The ledgers of the bookie in this process. They are deleted through the same path as the broker uses.
 struct Local {
     bookie: Arc<Bookie>,
     access: Arc<dyn BookieAccess>,
@@ -31,15 +32,16 @@ impl LocalLedgers for Local {
     }
 }
 
-/// Deletes entries of ledgers that are proved dead, once, in the background after a start. One pass is enough: nobody else
-/// writes to this metadata store, so that its listing is never old.
+/// A background task that runs once after startup and deletes the entries of ledgers that are proven to be deleted. One
+/// pass is enough: no other process writes to this metadata store, so its listing is never stale.
 pub(crate) struct Collecting {
     stop: oneshot::Sender<()>,
     ended: JoinHandle<()>,
 }
 
 impl Collecting {
-    /// On the blocking pool: the store is read on the thread that asks, and this one has to accept clients.
+    /// Starts the task on the blocking pool, because the store is read on the calling thread and the main thread must
+    /// accept clients.
     pub(crate) fn begin(
         bookie: Arc<Bookie>,
         access: Arc<dyn BookieAccess>,
@@ -62,7 +64,7 @@ impl Collecting {
 
     pub(crate) async fn stop(self) {
         drop(self.stop);
-        // A panic has been reported where it happened.
+        // A panic has already been reported by the thread that panicked.
         let _ = self.ended.await;
     }
 }
@@ -78,10 +80,10 @@ async fn collect(
     let mut collector =
         Collector::new(metadata, cluster, super::standalone::BOOKIE.into(), Arc::new(Local { bookie, access }), config);
     match collector.pass().await {
-        // As after a start whose metadata were given up together with the log.
+        // `Empty` occurs, for example, after a start in which the metadata was discarded together with the log.
         Ok(_) | Err(GarbageError::Empty) => {}
         Err(error) => {
-            warn!(error = cli_tools::chain(&error), "ledgers that were deleted before the last stop are not collected")
+            warn!(error = cli_tools::chain(&error), "cannot garbage-collect the ledgers that were deleted before the last shutdown")
         }
     }
 }

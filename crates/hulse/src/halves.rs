@@ -1,11 +1,11 @@
-//! Metadata store and log belong together: whether they are of one node and of one time.
+//! Checks that the metadata store and the log of `hulse standalone` belong to the same node and the same point in time.
 //!
-//! Each alone looks sound when the other is missing, when it was restored from an older copy, or when its newest part is damaged. Going
-//! on would forget what was acknowledged and destroy what is left: without its metadata every ledger in the log counts as deleted, and
-//! ledger ids would be given out twice.
+//! Each of them looks valid on its own when the other is missing, was restored from an older backup, or is corrupt at
+//! its end. Starting anyway would lose acknowledged data and destroy the rest: without its metadata, every ledger in
+//! the log counts as deleted, and ledger ids would be allocated twice.
 //!
-//! So each keeps a lower bound of how far the other was. The log is told of each commit of the metadata store before those who wait for
-//! the commit; the metadata store is told twice a second how far the log is, while that moves.
+//! So each records a lower bound of the other's progress. The log records every commit of the metadata store before the
+//! commit is acknowledged. The metadata store records the end of the log twice a second while the log grows.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,26 +27,27 @@ use tracing::warn;
 use crate::found;
 use crate::process::now_ms;
 
-/// Where the metadata store keeps what it knows about the log: number, newest segment and last commit, in decimal.
+/// The metadata node that records the end of the log: log id, newest segment and last commit, in decimal.
 const NODE: &str = "/hulse/log";
 
-/// Of the metadata store, in the data folder.
+/// The subdirectory of the data directory that holds the metadata store.
 pub(crate) const STORE_FOLDER: &str = "metadata";
 
-/// Some ten thousand topics.
+/// The size from which the metadata store is opened in parallel with the log. It corresponds to roughly ten thousand
+/// topics.
 const LARGE_STORE_BYTES: u64 = 8 << 20;
 
-/// Which losses the operator has accepted.
+/// The kinds of data loss that the operator has accepted on the command line.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Accepted {
     pub(crate) log: bool,
     pub(crate) metadata: bool,
 }
 
-/// Why the two cannot be opened.
+/// The reason why the metadata store and the log cannot be opened.
 #[derive(Debug, Error)]
 pub(crate) enum OpenError {
-    #[error("cannot use the data folder `{}`", folder.display())]
+    #[error("cannot use the data directory `{}`", folder.display())]
     Mismatch { folder: PathBuf, source: Box<MismatchError> },
     #[error(transparent)]
     Metadata(#[from] metadata::OpenError),
@@ -54,54 +55,47 @@ pub(crate) enum OpenError {
     Log(#[from] bookie::OpenError),
 }
 
-/// Why the two halves must not be used together. Nothing was deleted or written over.
+/// The reason why the metadata store and the log must not be used together. Nothing was deleted or overwritten.
 #[derive(Debug, Error)]
 pub(crate) enum MismatchError {
     #[error(
-        "the metadata store `{}` is missing, but there is a log: restore both from copies of the same time; \
-         or give up all data with --wipe-data",
+        "the metadata store `{}` is missing, but there is a log: restore both from the same backup, or discard all data with --wipe-data",
         file.display()
     )]
     NoMetadata { file: PathBuf },
     #[error(
-        "the metadata store knows nothing of the {ledgers} ledgers in the log: it is empty or an older copy; \
-         restore both from copies of the same time, or give up all data with --wipe-data"
+        "the metadata store knows nothing of the {ledgers} ledgers in the log: it is empty or an older copy; restore both from the same backup, or discard all data with --wipe-data"
     )]
     NewMetadata { ledgers: usize },
     #[error(
-        "the metadata store is an older copy than the log: ledger {ledger} is in the log, but the store has not given out \
-         ids beyond {given_out} yet; restore both from copies of the same time"
+        "the metadata store is an older copy than the log: ledger {ledger} is in the log, but the store has not allocated ids beyond {given_out} yet; restore both from the same backup"
     )]
     OlderMetadata { ledger: LedgerId, given_out: LedgerId },
     #[error(
-        "the metadata store lacks the last {lacking} of its commits: it is an older copy, or its newest part is damaged; restore metadata \
-         and log from copies of the same time; to go on without what is missing (topics, policies, subscriptions and \
-         acknowledgements), start with --accept-metadata-loss"
+        "the metadata store lacks the last {lacking} of its commits: it is an older copy, or its end is corrupt; restore metadata and log from the same backup; to continue without the missing topics, policies, subscriptions and acknowledgements, start with --accept-metadata-loss"
     )]
     LostMetadata { lacking: u64 },
     #[error(
-        "the log `{}` is missing, but the metadata store knows ledgers with entries in it: put it back, or restore both \
-         from copies of the same time; to go on without what is missing, start with --accept-log-loss",
+        "the log `{}` is missing, but the metadata store lists ledgers with entries in it: put it back, or restore both from the same backup; to continue without the missing data, start with --accept-log-loss",
         folder.display()
     )]
     NoLog { folder: PathBuf },
-    #[error("the log is not the one that the metadata store belongs to: restore both from copies of the same node")]
+    #[error("the log is not the one that the metadata store belongs to: restore both from a backup of the same node")]
     OtherLog,
     #[error(
-        "the log ends at commit {found} in segment {found_segment}, but it went on to commit {known} in segment {known_segment} \
-         before: it is an older copy, a file is missing, or its end is damaged; put the file back, or restore log and metadata from \
-         copies of the same time; to go on without what is missing, start with --accept-log-loss"
+        "the log ends at commit {found} in segment {found_segment}, but it had already reached commit {known} in segment {known_segment}: it is an older copy, a file is missing, or its end is corrupt; put the file back, or restore log and metadata from the same backup; to continue without the missing data, start with --accept-log-loss"
     )]
     OlderLog { found: u64, found_segment: u64, known: u64, known_segment: u64 },
     #[error("cannot compare metadata store and log")]
     Metadata(#[from] MetadataError),
     #[error("cannot compare metadata store and log")]
     Ledger(#[from] LedgerError),
-    #[error("cannot note in the log that the loss of metadata is accepted")]
+    #[error("cannot record in the log that the loss of metadata was accepted")]
     Log(#[from] BookieError),
 }
 
-/// Opens both. `root`: the folder of `disk`, for messages. Before anybody is answered, [`introduce`] is to be called.
+/// Opens the metadata store and the log and checks that they match. `root` is the directory of `disk`, for error
+/// messages. Call [`record_commits_in_log`] before serving any client.
 pub(crate) async fn open(
     disk: Arc<dyn Disk>,
     root: &Path,
@@ -110,12 +104,13 @@ pub(crate) async fn open(
 ) -> Result<(Arc<EmbeddedStore>, Arc<Bookie>), OpenError> {
     let mismatch = |source| OpenError::Mismatch { folder: root.to_owned(), source: Box::new(source) };
     let log = BookieConfig { accept_damage: accepted.log, ..log };
-    // A store that is refused leaves the log as it was. The lock is held while the store is opened.
+    // If the store is rejected, the log must stay unchanged. The lock is held while the store is being opened, so the
+    // log waits for that result.
     let has_store = Mutex::new(false);
     let open_log = || Bookie::open_if(log.clone(), Arc::clone(&disk), || *has_store.lock());
     let (metadata, opened_log) = std::thread::scope(|threads| {
         let mut is_open = has_store.lock();
-        // Without a thread it is opened afterwards.
+        // If no thread can be spawned, the log is opened after the store.
         let beside = takes_long(&*disk).then(|| std::thread::Builder::new().spawn_scoped(threads, open_log).ok());
         let metadata =
             EmbeddedStore::open(Arc::clone(&disk), Path::new(STORE_FOLDER), Arc::new(now_ms), Mode::Threaded);
@@ -124,7 +119,7 @@ pub(crate) async fn open(
         (metadata, beside.flatten().map(|log| log.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
     });
     let metadata = Arc::new(metadata?);
-    // Knows ledgers, reads none.
+    // This ledger client has no bookies: it is only used for ledger metadata.
     let catalogue = Ledgers::new(metadata.clone(), Vec::new(), Default::default(), rand::rngs::StdRng::from_os_rng());
     check_log_is_there(&*disk, root, &*metadata, &catalogue, accepted).await.map_err(mismatch)?;
     let (bookie, recovered) = opened_log.unwrap_or_else(open_log)?;
@@ -133,14 +128,14 @@ pub(crate) async fn open(
     Ok((metadata, Arc::new(bookie)))
 }
 
-/// Whether there are both, and so much of them that they are better opened side by side.
+/// Returns whether there is a log and the store is large enough that opening both in parallel pays off.
 fn takes_long(disk: &dyn Disk) -> bool {
     let store = disk.open(&store_file(), OpenMode::Read).and_then(|file| file.len());
     store.is_ok_and(|bytes| bytes >= LARGE_STORE_BYTES)
         && disk.list(Path::new("log")).is_ok_and(|names| has_segment(&names))
 }
 
-/// In the data folder.
+/// Returns the path of the metadata store's file, relative to the data directory.
 pub(crate) fn store_file() -> PathBuf {
     Path::new(STORE_FOLDER).join(metadata::STORE_FILE)
 }
@@ -149,25 +144,25 @@ fn has_segment(names: &[String]) -> bool {
     names.iter().any(|name| name.ends_with(".seg"))
 }
 
-/// From now on the log is told of each commit of the metadata store. What a node founds before it serves needs that not: nobody counts
-/// on it, and the next start does it again.
+/// Makes the log record every further commit of the metadata store. The metadata that a node initializes before it
+/// serves does not need this: no client relies on it yet, and the next start would create it again.
 pub(crate) fn introduce(metadata: &EmbeddedStore, bookie: &Arc<Bookie>) {
     metadata.tell(witness(Arc::clone(bookie)));
 }
 
-/// Lets the log know of commits of the metadata store.
+/// Builds the hook that records the metadata store's commit count in the log.
 fn witness(bookie: Arc<Bookie>) -> Witness {
     let is_failing = AtomicBool::new(false);
     let tell = move |commits| {
         let told = bookie.keep_number(commits);
         let was_failing = is_failing.swap(told.is_err(), Ordering::Relaxed);
         match told {
-            // Closed: the server is stopping.
+            // `Gone` means that the log is closed because the server is stopping.
             Ok(()) | Err(BookieError::Gone { .. }) => {}
-            // The store goes on: deletions, for which it is needed, make room on a full disk.
+            // The store keeps working, because it is needed for the deletions that free space on a full disk.
             Err(error) if !was_failing => warn!(
                 %error,
-                "cannot note in the log how far the metadata store is; until that works, loss of its newest commits would not be noticed"
+                "cannot record the metadata store's progress in the log; until this works again, a loss of its newest commits would go undetected"
             ),
             Err(_) => {}
         }
@@ -175,10 +170,11 @@ fn witness(bookie: Arc<Bookie>) -> Witness {
     Witness { own_node: NODE, tell: Box::new(tell) }
 }
 
-/// Before anything is opened, so that a refusal leaves the folder as it was.
+/// Checks that a log does not exist without a metadata store. Call this before opening anything, so that a rejection
+/// leaves the directory unchanged.
 pub(crate) fn check_files(root: &Path) -> Result<(), OpenError> {
     let file = root.join(store_file());
-    // Both are looked into when they are opened; a folder that cannot be listed is reported there.
+    // The contents of both are checked when they are opened; a directory that cannot be listed is reported then.
     let has_log = std::fs::read_dir(root.join("log"))
         .is_ok_and(|names| names.flatten().any(|name| name.path().extension().is_some_and(|kind| kind == "seg")));
     if !has_log || file.exists() {
@@ -187,7 +183,8 @@ pub(crate) fn check_files(root: &Path) -> Result<(), OpenError> {
     Err(OpenError::Mismatch { folder: root.to_owned(), source: Box::new(MismatchError::NoMetadata { file }) })
 }
 
-/// With the metadata store open and the log not: whether there must be a log where there is none.
+/// Checks that the log exists if the metadata store expects one. It runs after the store is opened and before the log
+/// is.
 async fn check_log_is_there(
     disk: &dyn Disk,
     root: &Path,
@@ -197,8 +194,8 @@ async fn check_log_is_there(
 ) -> Result<(), MismatchError> {
     match find_log(disk, root, metadata, ledgers).await {
         Err(error @ MismatchError::NoLog { .. }) if accepted.log => {
-            warn!(%error, "going on as asked for");
-            // A new log begins, with a number of its own.
+            warn!(%error, "continuing despite data loss, as requested");
+            // A new log is started, which has a new id.
             match metadata.delete(NODE, Expected::Any).await {
                 Err(error) if !error.is_not_found() => Err(error.into()),
                 _ => Ok(()),
@@ -227,7 +224,8 @@ async fn find_log(
         Err(LedgerError::NotInitialized) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
-    // The folder is there before the first ledger is made; a ledger may be made without ever getting an entry.
+    // The log directory is created before the first ledger. An empty directory is valid, because a ledger may never get
+    // an entry.
     if names.is_err() && !known.is_empty() {
         return Err(no_log());
     }
@@ -240,7 +238,7 @@ async fn find_log(
     Ok(())
 }
 
-/// With both open and before anything is created or collected.
+/// Compares the open metadata store with the open log. It must run before anything is created or garbage-collected.
 async fn check(
     bookie: &Bookie,
     metadata: &EmbeddedStore,
@@ -259,12 +257,13 @@ async fn check(
             if !accepted.log {
                 return Err(error);
             }
-            warn!(%error, "going on as asked for");
+            warn!(%error, "continuing despite data loss, as requested");
             note(found, metadata).await;
         }
     }
     let (commits, told) = (metadata.commits()?, bookie.kept_number());
-    // After a crash in its first second the store may not know the log yet, and have deleted every ledger that the log still has.
+    // After a crash in its first second, the store may have no record of the log yet and may have deleted every ledger
+    // that the log still has.
     let is_proven_current = told > 0 && commits >= told;
     if known.is_none() && !is_proven_current && !bookie.ledgers().is_empty() && ledgers.list().await?.is_empty() {
         return Err(MismatchError::NewMetadata { ledgers: bookie.ledgers().len() });
@@ -274,12 +273,13 @@ async fn check(
         if !accepted.metadata {
             return Err(error);
         }
-        warn!(%error, "going on as asked for");
+        warn!(%error, "continuing despite data loss, as requested");
     }
     if let Some(&newest) = bookie.ledgers().last()
         && ledgers.metadata(newest).await?.is_none()
     {
-        // Deleted, or never heard of? Ids only ever grow.
+        // The ledger was either deleted or never known to this store. Ids only grow, so allocating a new one tells the
+        // two cases apart.
         let mut drawn = ledgers.draw_id().await?;
         while drawn <= newest && accepted.metadata {
             drawn = ledgers.draw_id().await?;
@@ -289,24 +289,27 @@ async fn check(
         }
     }
     if commits < told {
-        // Accepted once and for all.
+        // Record the accepted loss, so that later starts do not need the option.
         bookie.keep_number(commits)?;
     }
     Ok(())
 }
 
-/// How often it is looked how far the log is, while it moves.
+/// The interval at which the end of the log is recorded while the log grows.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);
 
-/// Notes how far the log was one look ago, while it moves. What came since may be lost with a power cut, to disks that promise more
-/// than they keep: the log itself warns of that and goes on. Runs until it is aborted.
+/// Records in the metadata store where the log ended one `interval` ago, for as long as the log grows. Runs until it is
+/// aborted.
+///
+/// The delay is deliberate: a power cut may lose the newest commits on disks that do not honor fsync, and in that case
+/// the log only warns and continues.
 pub(crate) async fn follow(bookie: Arc<Bookie>, metadata: Arc<dyn MetadataStore>, look: Duration) {
     let mut noted = known_end(&*metadata).await.ok().flatten();
     loop {
-        // An idle server does not wake up.
+        // Wait for the log to grow instead of polling, so that an idle server does not wake up.
         let (call, called) = oneshot::channel();
         bookie.call_when_past(noted, move || {
-            // Whoever was aborted does not listen.
+            // The receiver is gone if the task was aborted.
             let _ = call.send(());
         });
         let _ = called.await;
@@ -319,12 +322,13 @@ pub(crate) async fn follow(bookie: Arc<Bookie>, metadata: Arc<dyn MetadataStore>
     }
 }
 
-/// Lets the metadata store know how far the log is. What it knows is a lower bound, so that it need not be told of each commit.
+/// Records the end of the log in the metadata store. The record is a lower bound, so it need not be updated for every
+/// commit.
 pub(crate) async fn note(end: LogEnd, metadata: &dyn MetadataStore) {
     let LogEnd { log, segment, sequence } = end;
     let value = Bytes::from(format!("{log} {segment} {sequence}"));
     if let Err(error) = metadata.put(NODE, value, Expected::Any).await {
-        warn!(%error, "cannot note how far the log is; an older copy of it would not be noticed");
+        warn!(%error, "cannot record the end of the log in the metadata store; restoring an older copy of the log would go undetected");
     }
 }
 

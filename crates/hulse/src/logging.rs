@@ -3,18 +3,18 @@
 use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
 
-/// Form of a log line.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
-    /// For people: time, level, fields.
+    /// Human-readable lines with time, level and fields
     #[default]
     Text,
-    /// For machines: one JSON object a line.
+    /// One JSON object per line
     Json,
 }
 
-/// Without `HULSE_LOG`. The library that talks to ZooKeeper warns of every attempt to reconnect, also while a session is being closed;
-/// what a lost one means is told by those who had it.
+/// The filter that applies if `HULSE_LOG` is not set. The ZooKeeper client library warns about every reconnection
+/// attempt, even while a session is being closed; the users of a session log the consequences of losing it themselves.
 const DEFAULT_FILTER: &str = "info,zookeeper_client=error";
 
 /// Log targets of released versions, each with the name that its crate has now. `HULSE_LOG` accepts both.
@@ -28,7 +28,7 @@ const RENAMED_TARGETS: [(&str, &str); 4] = [
 /// Starts logging for a server. `HULSE_LOG` filters by level and crate (`info`, `warn,broker=debug`).
 pub(crate) fn start(format: LogFormat) {
     let filter = filter_or(DEFAULT_FILTER);
-    // Without a reader of the log there is nobody to tell, and the process goes on.
+    // If stderr is closed, there is nowhere to report that, and the process keeps running.
     let builder =
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
     match format {
@@ -37,7 +37,7 @@ pub(crate) fn start(format: LogFormat) {
     }
 }
 
-/// The same for a tool that talks to a server: only what went wrong, unless `HULSE_LOG` says otherwise.
+/// Starts logging for a command-line tool: only warnings and errors, unless `HULSE_LOG` is set.
 pub(crate) fn start_for_tool() {
     let filter = filter_or("warn");
     let ansi = std::io::IsTerminal::is_terminal(&std::io::stderr());

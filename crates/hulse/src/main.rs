@@ -1,22 +1,37 @@
-//! The `hulse` binary: command line, configuration, and the composition of the rooms into processes.
+//! The `hulse` binary: the command line, and the code that assembles the other crates into processes.
 //!
-//! What lives here: [`config`] (published keys and where their values come from), [`standalone`] (one process with
-//! everything in it), [`broker`] and [`bookie`] (the nodes of a cluster), [`founding`] (what a cluster needs before its first broker),
-//! [`front`] (what clients see of a broker, the same in both; [`tls_ports`]: its certificates), [`process`] (what all of them have), [`autorecovery`] (what copies the entries of lost ones; [`recovering`]: the same
-//! beside a bookie), [`data_folder`] (who owns a folder and which format it has), [`backup`] (copies of it; [`control`]: how a running
-//! server is asked for one), [`halves`] (whether
-//! metadata store and log belong together), [`bookie_access`] (the adapter
-//! between the ledger client and a bookie in the same process). `hulse client`, `hulse perf` and `hulse tokens` are the room `tools`,
-//! `hulse admin` is the room `admin-cli`; [`completion`] tells shells what may come next. [`proxy`] stands before
-//! the brokers of a cluster; [`configuring`] says what a process would make of its keys.
-//! What it must never know: how any of them works inside.
+//! It must not depend on the internals of those crates. Read [`standalone`] and [`frontend`] first. Unit tests are in
+//! the modules; the processes are tested in `tests/e2e`. Configuration keys are in the `hulse-config` crate, `hulse
+//! client`, `hulse perf` and `hulse tokens` in `cli-tools`, and `hulse admin` in `admin-cli`.
+//!
+//! # Invariants
+//!
+//! - A backup of a running server is its state at one instant: the log and the metadata are snapshotted while no
+//!   metadata is written, and no segment is freed before it is copied.
+//! - In `hulse standalone`, a metadata change is acknowledged only after the log has recorded it (unless the log
+//!   accepts no writes), so that its loss is detected. The metadata store records how far the log was a second ago.
+//!
+//! # Where to change what
+//!
+//! - Startup and shutdown order of a process: [`standalone`], [`broker`], [`bookie`], [`proxy`], [`autorecovery`].
+//! - Ports and listeners that standalone and broker share: [`frontend`]; their certificates: [`tls_ports`]; TLS to
+//!   bookies and other brokers: [`outbound_tls`].
+//! - Signals, and what else all servers have in common: [`process`]; secrets on the command line: [`process_list`]; log
+//!   output: [`logging`].
+//! - Initialization of a new cluster: [`cluster_init`].
+//! - Auto-recovery, inside a bookie or as a separate process: [`recovery_daemon`].
+//! - Ownership and format of a data directory: [`data_folder`]; whether its metadata and log match: [`consistency`].
+//! - Backups: [`backup`]; the socket over which a running server is asked for one: [`control`].
+//! - The adapter between the ledger client and a bookie in the same process: [`bookie_access`].
+//! - Metrics that are not about topics: [`samples`].
+//! - `hulse config`: [`config_command`]; shell completion: [`completion`].
 
 #![cfg_attr(
     not(test),
     deny(
         clippy::print_stdout,
         clippy::print_stderr,
-        reason = "they panic when the reader has left: use those of `tools`"
+        reason = "these macros panic on a closed pipe: use the output functions of `cli_tools`"
     )
 )]
 
@@ -61,42 +76,42 @@ struct Cli {
 enum Command {
     /// Run a complete single-node service: broker, storage and metadata in this process
     Standalone(standalone::Args),
-    /// Copy the data of a standalone service, whole and of one instant, also while it runs
+    /// Take a consistent backup of a standalone service's data, even while it runs
     Backup(backup::Args),
-    /// Run a broker of a cluster, on ZooKeeper or etcd and on bookies over the network
+    /// Run a broker of a cluster, using ZooKeeper or etcd for metadata and remote bookies for storage
     Broker(broker::Args),
-    /// Set up a new cluster in its metadata store, once, before its first broker starts
+    /// Initialize the metadata of a new cluster; run once, before its first broker starts
     InitializeClusterMetadata(founding::Args),
-    /// Run one storage node of a cluster: an Apache BookKeeper bookie to its clients
+    /// Run a bookie: a storage node that is compatible with Apache BookKeeper
     Bookie(bookie::Args),
-    /// Copy the entries of lost bookies to others: auto-recovery as a process of its own
+    /// Run auto-recovery as a separate process, to re-replicate the entries of lost bookies
     #[command(name = "autorecovery")]
     AutoRecovery(autorecovery::Args),
     /// Run a proxy: one address at which clients reach all brokers of a cluster
     Proxy(proxy::Args),
-    /// Look after any Pulsar server with the commands of the original's `pulsar-admin` (`hulse admin --help`)
+    /// Administer any Pulsar server with the commands of `pulsar-admin` (see `hulse admin --help`)
     #[command(disable_help_flag = true)]
     Admin(AdminArgs),
     /// Produce, consume or read a few messages, on any Pulsar server
     Client(cli_tools::client::Arguments),
-    /// Put load on any Pulsar server and measure it
+    /// Run a load test against any Pulsar server
     #[command(subcommand)]
     Perf(cli_tools::perf::Command),
-    /// Create and check the keys and tokens by which clients prove who they are
+    /// Create and validate JWTs and signing keys for client authentication
     #[command(subcommand)]
     Tokens(cli_tools::tokens::Command),
-    /// Look after bookies and ledgers with the commands of the original's `bookkeeper shell` (`hulse shell help`)
+    /// Administer bookies and ledgers with the commands of `bookkeeper shell` (see `hulse shell help`)
     #[command(disable_help_flag = true)]
     Shell(shell::Args),
     Completion(completion::Args),
     /// Show, check and explain a configuration without starting anything
     #[command(subcommand)]
     Config(configuring::Command),
-    /// List the configuration keys that take effect, with unit, default and meaning
+    /// List the supported configuration keys with their defaults, units and descriptions
     Keys,
 }
 
-/// Everything is read by the room itself, in the original's way.
+/// The arguments of `hulse admin`, which are parsed in the same way as by `pulsar-admin`.
 #[derive(Debug, clap::Args)]
 struct AdminArgs {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
@@ -156,12 +171,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Packages name their commit, too. Other builds do not: each commit would have them built anew.
+/// Returns the version. Only packaged builds include the commit; otherwise every commit would force a rebuild.
 fn version() -> &'static str {
     option_env!("HULSE_VERSION").unwrap_or(env!("CARGO_PKG_VERSION"))
 }
 
-/// How a server ended, for whoever started it.
+/// Converts a command's result into an exit code, and prints the error chain if it failed.
 fn ended(result: Result<(), Box<dyn std::error::Error + Send + Sync>>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,4 +1,5 @@
-//! What every server process has: a limit of its memory, a log, a runtime, and an operator who tells it to end.
+//! The parts that all server processes share: the memory limit, logging, the runtime and the handling of shutdown
+//! signals.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -15,35 +16,36 @@ use tracing::info;
 use crate::logging::{self, LogFormat};
 use crate::samples;
 
-/// Why a process could not start, or ended by itself.
+/// The error with which a process fails to start or shuts itself down.
 pub(crate) type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// For processes that hold messages.
+/// The `--memory-limit` option of the processes that hold messages.
 #[derive(Debug, Args)]
 pub(crate) struct MemoryLimit {
-    /// Budget for caches and buffers, at least 64MB; beyond it, back-pressure
+    /// Memory budget for caches and buffers, at least 64MB; clients get back-pressure when it is used up
     #[arg(long, value_name = "SIZE", default_value = "512MB", value_parser = memory::parse_limit)]
     pub(crate) memory_limit: ByteSize,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Log {
-    /// Form of the log on standard error
+    /// Format of the log on standard error
     #[arg(long, value_enum, default_value_t)]
     log_format: LogFormat,
 }
 
 impl Log {
-    /// Starts logging. To be called before the first thread and the first large block.
+    /// Configures the allocator and starts logging. Call this before the first thread is spawned and the first large
+    /// block is allocated.
     pub(crate) fn start(&self) {
         allocator::give_back_large_blocks();
         logging::start(self.log_format);
     }
 }
 
-/// How many files and connections this process may have open. `None`: as many as it likes.
+/// Raises the soft limit on open files to the hard limit and returns the limit in effect. `None` means unlimited.
 ///
-/// The limit that a process is started with is low for old programs' sake; it may raise it itself up to another one, and does.
+/// The soft limit that a process inherits is low only for compatibility with old programs.
 pub(crate) fn max_open_files() -> Option<usize> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let raised = current != maximum && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok();
@@ -51,25 +53,28 @@ pub(crate) fn max_open_files() -> Option<usize> {
     in_force.and_then(|files| usize::try_from(files).ok())
 }
 
-/// Serves on this thread until that has ended.
+/// Runs `serving` to completion on a runtime on this thread.
 pub(crate) fn block_on(serving: impl Future<Output = Result<(), AnyError>>) -> Result<(), AnyError> {
     runtime()?.block_on(serving)
 }
 
 fn runtime() -> std::io::Result<Runtime> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(4).build()?;
-    // Ends with the runtime.
+    // The task ends with the runtime.
     runtime.spawn(give_back_memory());
     Ok(runtime)
 }
 
-/// How often it is looked whether there is little to do, and up to how much time of a CPU since the last look that is so.
+/// The interval at which the process checks whether it is nearly idle.
 const LOOK: Duration = Duration::from_secs(10);
+/// The process counts as idle if it used less CPU time than this since the last check.
 const QUIET: Duration = Duration::from_secs(1);
-/// Who has used less since then has freed little.
+/// The CPU time that must be used between two releases of memory. With less work than this, little memory has been
+/// freed.
 const WORTH: Duration = Duration::from_millis(200);
 
-/// Under load the allocator keeps what is freed, because that is faster. In quiet times it goes back to the system.
+/// Returns free memory to the operating system when the process is idle. Under load, the allocator keeps it because
+/// that is faster.
 async fn give_back_memory() {
     let (mut looked_at, mut given_back_at) = (Duration::ZERO, Duration::ZERO);
     while let Some(used) = samples::cpu_time() {
@@ -82,41 +87,43 @@ async fn give_back_memory() {
     }
 }
 
-/// As [`block_on`], for a process that may have to wait for others before it serves: it is given up wherever it is when the operator
-/// ends it before it listens to him. Every start has to survive a crash, so it survives that, too.
+/// Like [`block_on`], for a process whose startup may have to wait for other servers.
+///
+/// If a shutdown signal arrives before `serving` waits on its [`ShutdownSignal`], startup is abandoned wherever it is.
+/// This is safe because every step of startup must survive a crash anyway.
 pub(crate) fn start_and_serve(serving: impl AsyncFnOnce(Operator) -> Result<(), AnyError>) -> Result<(), AnyError> {
     let runtime = runtime()?;
     let result = runtime.block_on(async {
         let (tell, told) = oneshot::channel();
         let listens = Rc::new(Cell::new(false));
         let mut serving = pin!(serving(Operator { listens: listens.clone(), told }));
-        // First the signal, which must find somebody who listens for it from the first moment on.
+        // Poll the signal first, so that its handler is installed from the very beginning.
         let signal = tokio::select! {
             biased;
             signal = stop_signal() => signal?,
             result = &mut serving => return result,
         };
         if !listens.get() {
-            info!(signal, "stopped before it served");
+            info!(signal, "stopped during startup");
             return Ok(());
         }
-        // Who does not take it is about to end anyway.
+        // If the receiver is gone, the server is about to exit anyway.
         let _ = tell.send(signal);
         serving.await
     });
-    // What was given up may have left something behind that waits, as for the name of a server.
+    // An abandoned startup may have left a blocking task behind, such as a DNS lookup.
     runtime.shutdown_background();
     result
 }
 
-/// Who may tell a server to end.
+/// The handle through which a running server learns of SIGTERM or SIGINT.
 pub(crate) struct Operator {
     listens: Rc<Cell<bool>>,
     told: oneshot::Receiver<&'static str>,
 }
 
 impl Operator {
-    /// Waits until the server is told to end; says what it was sent. To be called once it serves.
+    /// Waits for a shutdown signal and returns its name. Call this once the server is serving.
     pub(crate) async fn ends_it(self) -> &'static str {
         self.listens.set(true);
         match self.told.await {
@@ -126,19 +133,19 @@ impl Operator {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the process reads the clock for its cores")]
+#[expect(clippy::disallowed_methods, reason = "the process reads the clock for its state machines")]
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// As if the operator had sent the signal.
+/// Starts a graceful shutdown by sending SIGTERM to this process.
 pub(crate) fn ask_to_stop() {
     // A process may always signal itself.
     let _ = kill_process(getpid(), Signal::TERM);
 }
 
-/// Waits for the operator; says what the process was sent.
+/// Waits for SIGTERM or SIGINT and returns the name of the signal.
 pub(crate) async fn stop_signal() -> std::io::Result<&'static str> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut term = signal(SignalKind::terminate())?;

@@ -1,4 +1,4 @@
-//! What others see of this process's command line: no secrets.
+//! Hides secrets in this process's command line from other users, as seen with `ps`.
 
 use std::ffi::OsString;
 use std::io;
@@ -6,20 +6,21 @@ use std::os::unix::fs::FileExt as _;
 
 use hulse_config::is_secret;
 
-/// The arguments, of which the system shows none that is secret from now on. To be called once, before there is a second thread;
-/// [`std::env::args`] has the stars afterwards.
+/// Returns the arguments and masks the secret ones in the process list. Call this once, before a second thread exists.
+/// Afterwards [`std::env::args`] returns the masked values.
 pub(crate) fn take_arguments() -> Vec<OsString> {
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let given: Vec<&[u8]> = arguments.iter().map(|argument| argument.as_encoded_bytes()).collect();
     let (given, masked) = (given.join(&0), masked(&given).join(&0));
     if masked != given {
-        // Where the system does not allow it they stay, as they were for the first millisecond anyway: files are the safe place.
+        // If the system does not allow this, the secrets stay visible, as they were for the first millisecond anyway.
+        // Files are the safe place for secrets.
         let _ = overwrite(&given, &masked);
     }
     arguments
 }
 
-/// With a star for each byte of the value in `KEY=VALUE`, `--option=VALUE` and `--option VALUE`, where the name is a secret's.
+/// Replaces each byte of a secret value with `*` in `KEY=VALUE`, `--option=VALUE` and `--option VALUE`.
 fn masked(arguments: &[&[u8]]) -> Vec<Vec<u8>> {
     let names_secret = |name: &[u8]| matches!(name, b"-sk" | b"-pk") || is_secret(&String::from_utf8_lossy(name));
     let mut is_value = false;
@@ -37,7 +38,8 @@ fn masked(arguments: &[&[u8]]) -> Vec<Vec<u8>> {
     arguments.iter().map(mask).collect()
 }
 
-/// The system shows what lies in the process's own memory, at the address in field 48 of its `stat`.
+/// Overwrites the command line that the kernel shows. It is in the process's own memory, at the address in field 48 of
+/// `/proc/self/stat`.
 fn overwrite(given: &[u8], masked: &[u8]) -> io::Result<()> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     // Field 2 is the name in parentheses, which may have spaces.
@@ -46,7 +48,8 @@ fn overwrite(given: &[u8], masked: &[u8]) -> io::Result<()> {
     let memory = std::fs::File::options().read(true).write(true).open("/proc/self/mem")?;
     let mut there = vec![0; given.len()];
     memory.read_exact_at(&mut there, start)?;
-    // Only these very bytes are replaced, by as many, and nothing borrows them: the arguments were copied.
+    // Only the expected bytes are replaced, by the same number of bytes, and nothing borrows them because the arguments
+    // were copied.
     if there == given { memory.write_all_at(masked, start) } else { Err(io::ErrorKind::Unsupported.into()) }
 }
 

@@ -1,4 +1,5 @@
-//! `hulse proxy`: one address for a cluster whose brokers clients cannot reach. The work is the room `proxy`'s.
+//! `hulse proxy`: a single address for a cluster whose brokers clients cannot reach directly. This module configures
+//! and starts the `proxy` crate.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,42 +24,41 @@ In front of a server on this machine:
   hulse proxy --set brokerServiceURL=pulsar://localhost:6650 --set brokerWebServiceURL=http://localhost:8080 \\
         --set bindAddress=127.0.0.1 --set servicePort=16650 --set webServicePort=18080")]
 pub(crate) struct Args {
-    /// Properties file with keys of the original's proxy.conf (`hulse keys` lists those that take effect)
+    /// Configuration file in the format of proxy.conf (`hulse keys` lists the supported keys)
     #[arg(short, long, visible_alias = "config", value_name = "FILE")]
     conf: Option<PathBuf>,
-    /// One configuration key; wins over the file and the environment; may be repeated
+    /// Set a configuration key, overriding the file and the environment; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     #[command(flatten)]
     log: Log,
 }
 
-/// Keys that are missing, or wrong together.
+/// A missing key or an invalid combination of keys.
 #[derive(Debug, Error)]
 enum SettingsError {
-    #[error("the proxy would find no brokers: set {key}={scheme}://HOST:PORT, or metadataStoreUrl")]
+    #[error("no brokers are configured: set {key}={scheme}://HOST:PORT, or metadataStoreUrl")]
     NoBrokers { key: &'static str, scheme: &'static str },
-    #[error("{key} is not right: expected {scheme}://HOST:PORT[,HOST:PORT…]")]
+    #[error("{key} is invalid: expected {scheme}://HOST:PORT[,HOST:PORT…]")]
     Url { key: &'static str, scheme: &'static str },
-    #[error("{key} is set, but tlsEnabledWithBroker does not say whether TLS is used: set it to true or to false")]
+    #[error("{key} is set, but tlsEnabledWithBroker is not set: set it to true or to false to enable or disable TLS")]
     Unsaid { key: &'static str },
-    #[error("metadataStoreUrl names a store of this process alone, where no broker registers: expected zk: or etcd:")]
+    #[error("metadataStoreUrl is an in-memory store, where no broker registers: expected zk: or etcd:")]
     Alone,
-    #[error("{key} asks for TLS, but no port offers it: set servicePortTls or webServicePortTls, or take {key} away")]
+    #[error("{key} needs TLS, but there is no TLS port: set servicePortTls or webServicePortTls, or remove {key}")]
     NoTlsPort { key: &'static str },
     #[error(
-        "{key} would lend the proxy's identity to everybody: set authenticationEnabled=true (anonymousUserRole lets in those \
-         without credentials), or take {key} away, so that brokers see the credentials of the clients"
+        "{key} would lend the proxy's identity to unauthenticated clients: set authenticationEnabled=true (anonymousUserRole admits clients without credentials), or remove {key} so that brokers see the clients' own credentials"
     )]
     Lent { key: &'static str },
 }
 
-/// All that can be known without a socket.
+/// The validated configuration of a proxy: everything that can be prepared without opening a socket.
 struct Plan {
     keys: Keys,
     settings: Settings,
     store: Option<(Address, ConnectOptions)>,
-    /// With the key of each.
+    /// The ports to bind, each with its protocol, configuration key, number and TLS settings.
     ports: Vec<(Door, &'static str, u16, Option<ServerTls>)>,
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     process::start_and_serve(async |operator| serve(Plan::of(&values)?, operator).await)
 }
 
-/// What a start would refuse before it opens anything.
+/// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     Plan::of(values).map(drop)
 }
@@ -86,7 +86,7 @@ async fn serve(Plan { keys, settings, store, ports }: Plan, operator: Operator) 
         listeners.push((door, Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls }));
     }
     if settings.authentication.is_none() && !keys.bind_address.0.is_loopback() {
-        ready += "\n  WARNING   everybody who reaches this address reaches the brokers: set authenticationEnabled=true, here or there";
+        ready += "\n  WARNING   anyone who can reach this address can reach the brokers: set authenticationEnabled=true on the proxy or the brokers";
     }
     let store = match store {
         Some((address, options)) => Some(metadata::connect(&address, &options).await?),
@@ -215,7 +215,7 @@ fn authentication(keys: &Keys, offer: &Offer, own: Credentials) -> Result<Option
     }))
 }
 
-/// For the binary protocol and for HTTPS. `None`: no port is for TLS.
+/// Builds the TLS settings for the binary protocol and for HTTPS. Returns `None` if there is no TLS port.
 fn offered(keys: &Keys, offer: &Offer) -> Result<Option<(ServerTls, ServerTls)>, AnyError> {
     if keys.service_port_tls.0.or(offer.strangers.web_service_port_tls.0).is_some() {
         return Ok(Some((tls_ports::offered(&offer.tls)?, tls_ports::offered(&offer.tls.of_web())?)));
@@ -234,9 +234,9 @@ mod tests {
     fn what_cannot_be() {
         for (sets, expected) in [
             ("brokerServiceURL=", "set brokerServiceURL=pulsar://HOST:PORT, or metadataStoreUrl"),
-            ("brokerServiceURL=http://b", "brokerServiceURL is not right: expected pulsar://"),
-            ("brokerServiceURLTLS=pulsar+ssl://b", "tlsEnabledWithBroker does not say"),
-            ("brokerClientTrustCertsFilePath=/ca", "tlsEnabledWithBroker does not say"),
+            ("brokerServiceURL=http://b", "brokerServiceURL is invalid: expected pulsar://"),
+            ("brokerServiceURLTLS=pulsar+ssl://b", "tlsEnabledWithBroker is not set"),
+            ("brokerClientTrustCertsFilePath=/ca", "tlsEnabledWithBroker is not set"),
             ("tlsEnabledWithBroker=true", "set brokerServiceURLTLS=pulsar+ssl://"),
             ("brokerClientTlsEnabled=true", "cannot start with brokerClientTlsEnabled"),
             ("tlsEnabledInProxy=true", "set servicePortTls"),

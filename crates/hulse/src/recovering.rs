@@ -1,4 +1,5 @@
-//! Auto-recovery in a process of ours, beside a bookie or alone: its settings, its counters, and the pages' way to it.
+//! Runs auto-recovery, inside a bookie or as a separate process: its settings, its metrics, and the admin API's
+//! requests to recover or decommission a bookie.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,13 +24,14 @@ use rand::{Rng, SeedableRng};
 use tokio::runtime::Handle;
 use tracing::{debug, info, warn};
 
-/// Between looks at the metadata of all ledgers, while a bookie is decommissioned.
+/// The interval between scans of all ledger metadata while a bookie is being decommissioned.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
 
-/// The pause after the metadata store did not take locks back.
+/// The delay before a failed release of ledger locks is retried.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// What the keys say. `id`: of the bookie with this configuration; `host`: the name that locks carry.
+/// Builds the daemon's settings from the keys. `id` is the id of the bookie with this configuration, and `host` is the
+/// holder name that is written into ledger locks.
 pub(crate) fn settings(keys: &Keys, id: &BookieId, host: &str) -> DaemonConfig {
     let ms = |number: u32| Duration::from_millis(u64::from(number));
     let checks = [
@@ -74,7 +76,7 @@ fn policy(keys: &Keys) -> Policy {
     }
 }
 
-/// Starts the daemon on the current runtime. `remote`: how bookies are reached.
+/// Starts the daemon on the current runtime. `remote` configures its connections to bookies.
 pub(crate) async fn start(
     store: &Arc<dyn MetadataStore>,
     root: &LedgersRoot,
@@ -86,12 +88,12 @@ pub(crate) async fn start(
     Daemon::start(store.clone(), root.clone(), Arc::new(bookies), config, stats.clone()).await
 }
 
-/// Bookies that leave, at the request of an admin page.
+/// Recovers and decommissions bookies on request of the admin API.
 pub(crate) struct Departures {
     pub(crate) store: Arc<dyn MetadataStore>,
     pub(crate) root: LedgersRoot,
     pub(crate) worker: WorkerConfig,
-    /// How bookies are reached, or why they cannot be.
+    /// The settings for connections to bookies, or the reason why they are invalid.
     pub(crate) remote: Result<RemoteConfig, String>,
 }
 
@@ -106,23 +108,25 @@ impl Leaving for Departures {
     fn recover(&self, bookie: BookieId, delete_cookie: bool) {
         let remote = match &self.remote {
             Ok(remote) => remote.clone(),
-            Err(why) => return warn!(%bookie, why, "bookie is not recovered"),
+            Err(why) => return warn!(%bookie, why, "cannot recover the bookie's ledgers"),
         };
         let (store, root, catalog) = (self.store.clone(), self.root.clone(), self.catalog());
         let nodes = UnderReplication::new(store.clone(), &root);
         let bookies = RemoteBookies::new(store, root, remote, Handle::current());
         let mut locks = Locks::new(nodes, self.worker.holder.clone(), StdRng::from_os_rng().random());
         let repairer = Repairer::new(catalog.clone(), Arc::new(bookies), &self.worker, Arc::default());
-        // As in the original nobody waits for it; a process that ends leaves ledgers that are complete, and others as they were.
+        // As in BookKeeper, the request does not wait for the recovery. If the process exits, each ledger is either
+        // fully recovered or unchanged.
         tokio::spawn(async move {
             let repairer = repairer.without(vec![bookie.clone()]);
             match recover_all(&catalog, repairer, &mut locks, &bookie, delete_cookie).await {
-                Ok(ledgers) => info!(%bookie, ledgers, "bookie is recovered"),
-                Err(why) => warn!(%bookie, why, "bookie is not recovered"),
+                Ok(ledgers) => info!(%bookie, ledgers, "recovered the bookie's ledgers"),
+                Err(why) => warn!(%bookie, why, "cannot recover the bookie's ledgers"),
             }
-            // Else nobody could work on these ledgers for as long as this process runs.
+            // Retry until the locks are released; otherwise no other worker could repair these ledgers while this
+            // process runs.
             while let Err(error) = locks.release_all().await {
-                debug!(%error, "locks of ledgers are given back later");
+                debug!(%error, "cannot release ledger locks; retrying");
                 tokio::time::sleep(PAUSE).await;
             }
         });
@@ -136,7 +140,7 @@ impl Leaving for Departures {
         tokio::spawn(async move {
             match decommission.run(|left| info!(bookie = %decommission.bookie, left, "decommissioning")).await {
                 Ok(()) => info!(%bookie, "no ledger needs the bookie any more; its cookie may be deleted"),
-                Err(error) => warn!(%bookie, error = cli_tools::chain(&error), "bookie is not decommissioned"),
+                Err(error) => warn!(%bookie, error = cli_tools::chain(&error), "cannot decommission the bookie"),
             }
         });
         Ok(())
@@ -154,13 +158,13 @@ async fn recover_all(
     let ledgers = index.remove(bookie).unwrap_or_default();
     for ledger in &ledgers {
         if !locks.claim(*ledger).await.map_err(|error| cli_tools::chain(&error))? {
-            return Err(format!("somebody else works on ledger {ledger}"));
+            return Err(format!("ledger {ledger} is locked by another replication worker"));
         }
         let done = repairer.repair(*ledger, true).await;
         locks.release(*ledger).await.map_err(|error| cli_tools::chain(&error))?;
         match done.map_err(|error| format!("ledger {ledger}: {}", cli_tools::chain(&error)))?.outcome {
             Outcome::Complete => {}
-            outcome => return Err(format!("ledger {ledger} is left: {outcome:?}")),
+            outcome => return Err(format!("ledger {ledger} was not fully recovered: {outcome:?}")),
         }
     }
     if delete_cookie {
@@ -173,7 +177,7 @@ async fn recover_all(
     Ok(ledgers.len())
 }
 
-/// What auto-recovery counts, by the original's names.
+/// Returns the metrics of auto-recovery, under BookKeeper's names.
 pub(crate) fn families(stats: &Stats) -> Vec<Family> {
     let (auditor, worker) = (&stats.auditor, &stats.worker);
     let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;

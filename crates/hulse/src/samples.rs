@@ -1,4 +1,5 @@
-//! What rooms below the broker, and the process, tell `/metrics`.
+//! The samples for `/metrics` that do not come from the broker itself: connections, the embedded bookie and the
+//! process.
 
 use std::time::Duration;
 
@@ -12,9 +13,9 @@ fn counter(name: &'static str, value: u64) -> Sample {
     Sample { kind: "counter", ..gauge(name, value) }
 }
 
-/// `host`: where clients reach this broker.
+/// Returns the connection metrics of a Pulsar listener. `host` is the advertised host of this broker.
 pub(crate) fn connections(native: &pulsar_listener::NativeStats, host: &str) -> Vec<Sample> {
-    // The original calls even what only grows a gauge here.
+    // Pulsar exports these as gauges, even the ones that only increase.
     let connection = |name, value| {
         let labels = vec![("broker", host.to_owned()), ("metric", "broker_connection".to_owned())];
         Sample { labels, ..gauge(name, value) }
@@ -29,7 +30,7 @@ pub(crate) fn connections(native: &pulsar_listener::NativeStats, host: &str) -> 
     ]
 }
 
-/// Adds up lists that have the same series in the same order.
+/// Adds up lists of samples that have the same series in the same order.
 pub(crate) fn sums(lists: impl Iterator<Item = Vec<Sample>>) -> Vec<Sample> {
     let add = |mut sums: Vec<Sample>, more: Vec<Sample>| {
         sums.iter_mut().zip(more).for_each(|(sum, one)| sum.value += one.value);
@@ -38,7 +39,7 @@ pub(crate) fn sums(lists: impl Iterator<Item = Vec<Sample>>) -> Vec<Sample> {
     lists.reduce(add).unwrap_or_default()
 }
 
-/// Of the bookie in this process.
+/// Returns the metrics of the bookie in this process.
 pub(crate) fn log(log: &bookie::Stats) -> Vec<Sample> {
     vec![
         counter("hulse_log_commits_total", log.commits),
@@ -59,7 +60,7 @@ pub(crate) fn log(log: &bookie::Stats) -> Vec<Sample> {
     ]
 }
 
-/// What the system knows of this process; nothing where there is no `/proc`.
+/// Returns the operating system's metrics of this process, or nothing if there is no `/proc`.
 pub(crate) fn process() -> Vec<Sample> {
     let mut all = Vec::new();
     let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else { return all };
@@ -81,13 +82,13 @@ pub(crate) fn process() -> Vec<Sample> {
     all
 }
 
-/// How long this process has kept a CPU busy so far; nothing where there is no `/proc`.
+/// Returns the CPU time that this process has used so far, or `None` if there is no `/proc`.
 pub(crate) fn cpu_time() -> Option<Duration> {
     let stat = Stat::parse(&std::fs::read_to_string("/proc/self/stat").ok()?)?;
     Some(Duration::from_secs_f64(stat.cpu_ticks as f64 / TICKS_A_SECOND))
 }
 
-/// Of the clock in `/proc`: fixed by the interface, whatever the kernel's own is.
+/// The tick rate of the times in `/proc`. It is fixed by the interface, regardless of the kernel's internal rate.
 const TICKS_A_SECOND: f64 = 100.0;
 const PAGE_BYTES: u64 = 4096;
 
@@ -102,9 +103,9 @@ struct Stat {
 
 impl Stat {
     fn parse(text: &str) -> Option<Self> {
-        // The second field is the name in parentheses, and may hold anything.
+        // The second field is the process name in parentheses, which may contain any character.
         let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
-        // Numbered from 3 on, as in the manual.
+        // The remaining fields are numbered from 3, as in proc(5).
         let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
         Some(Self {
             cpu_ticks: field(14)? + field(15)?,

@@ -1,4 +1,4 @@
-//! `hulse shell`: gives the room `shell` its configuration, a runtime and the terminal.
+//! `hulse shell`: provides the `bookie-shell` crate with its configuration, a runtime and the terminal.
 
 use std::io::ErrorKind;
 use std::process::ExitCode;
@@ -7,7 +7,8 @@ use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
 use bookie_shell::{Console, Failure, Invocation, Settings};
 use hulse_config::{Of, Values};
 
-/// Everything is read by the room itself, in the original's way: with one dash or two, before or behind the command.
+/// The arguments of `hulse shell`. As in BookKeeper, options take one or two dashes and may come before or after the
+/// command.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
@@ -24,7 +25,7 @@ pub(crate) fn run(args: Args) -> ExitCode {
     }
 }
 
-/// What to say and what to exit with when it failed.
+/// Runs the command. On failure, returns the error message and the exit code.
 fn serve(args: Args) -> Result<(), (String, u8)> {
     let failed = |failure: Failure| (cli_tools::chain(&failure), failure.exit_code());
     let invocation = Invocation::parse(args.arguments).map_err(failed)?;
@@ -40,20 +41,20 @@ fn serve(args: Args) -> Result<(), (String, u8)> {
     let (mut out, mut input) = (std::io::stdout().lock(), std::io::stdin().lock());
     let mut console = Console { out: &mut out, input: &mut input };
     match runtime.block_on(bookie_shell::run(&invocation, &settings, &mut console)) {
-        // Whoever read has seen enough.
+        // The reader closed the pipe, as `head` does; that is not an error.
         Err(Failure::Console { source }) if source.kind() == ErrorKind::BrokenPipe => Ok(()),
         done => done.map_err(failed),
     }
 }
 
-/// The id that a bookie with this configuration has on this machine.
+/// Returns the id that a bookie with this configuration has on this machine.
 fn own_id(value_of: impl Fn(&str) -> Option<String>) -> Result<String, IdentityError> {
     let is_true = |key: &str| value_of(key).as_deref() == Some("true");
     let settings = IdentitySettings {
         listening_interface: value_of("listeningInterface").filter(|name| !name.is_empty()),
         use_host_name: is_true("useHostNameAsBookieID"),
         use_short_host_name: is_true("useShortHostName"),
-        // Whether others can reach it is not asked here.
+        // Only the id is needed here, so it does not matter whether clients could reach the address.
         allow_loopback: true,
         ..IdentitySettings::default()
     };

@@ -1,4 +1,4 @@
-//! `hulse standalone`: every room in one process.
+//! `hulse standalone`: broker, bookie and metadata store in one process.
 
 mod switches;
 
@@ -28,31 +28,31 @@ use crate::halves::{self, Accepted};
 use crate::process::{self, AnyError, Log, MemoryLimit, stop_signal};
 use crate::{data_folder, garbage, samples};
 
-/// The name of this node's bookie in the metadata of ledgers.
+/// The id of this node's bookie in ledger metadata.
 pub(crate) const BOOKIE: &str = "127.0.0.1:3181";
 
 #[derive(Debug, Parser)]
 #[command(after_help = "Try it in another terminal:  hulse client produce my-topic -m hello")]
 pub(crate) struct Args {
-    /// Folder for everything durable; created if it is missing
+    /// Directory for all persistent data; created if it is missing
     #[arg(long, value_name = "DIR", default_value = "data/standalone")]
     data_dir: PathBuf,
-    /// Properties file with keys of the original's standalone.conf (`hulse keys` lists those that take effect)
+    /// Configuration file in the format of standalone.conf (`hulse keys` lists the supported keys)
     #[arg(short, long, visible_alias = "config", value_name = "FILE")]
     conf: Option<PathBuf>,
-    /// One configuration key; wins over the file and the environment; may be repeated
+    /// Set a configuration key, overriding the file and the environment; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     #[command(flatten)]
     limit: MemoryLimit,
-    /// Delete what a former run left in the data folder before starting
+    /// Delete all existing data in the data directory before starting
     #[arg(long)]
     wipe_data: bool,
-    /// Start although entries that were in the log are missing or damaged; what cannot be found is lost then
+    /// Start even if entries in the log are missing or corrupt; entries that cannot be found are lost
     #[arg(long)]
     accept_log_loss: bool,
-    /// Start although the newest changes of the metadata store are missing; topics, policies, subscriptions and acknowledgements
-    /// that came with them are lost then
+    /// Start even if the newest changes of the metadata store are missing; the affected topics, policies, subscriptions
+    /// and acknowledgements are lost
     #[arg(long)]
     accept_metadata_loss: bool,
     #[command(flatten)]
@@ -61,11 +61,10 @@ pub(crate) struct Args {
     log: Log,
 }
 
-/// Why the process ends by itself.
+/// The error with which the process exits when its metadata store fails.
 #[derive(Debug, Error)]
 #[error(
-    "cannot go on without the metadata store, which has stopped: {reason}; what was acknowledged is on the disk: start again, once the \
-     disk is healthy"
+    "cannot go on without the metadata store, which has stopped: {reason}; acknowledged data is safe on disk; restart once the disk is healthy"
 )]
 struct MetadataStopped {
     reason: Arc<str>,
@@ -83,7 +82,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     process::block_on(serve(&args, &serving, &keys, &offer))
 }
 
-/// What a start would refuse before it opens anything.
+/// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     front::check(&Serving::parse(values)?, &Offer::parse(values)?)
 }
@@ -128,10 +127,11 @@ async fn serve(args: &Args, serving: &Serving, keys: &Standalone, offer: &Offer)
         Running { root: args.data_dir.clone(), metadata: storage.metadata.clone(), log: storage.bookie.reader() };
     let control = Control::serve(data);
 
-    // Either ends the process, and nothing is lost by dropping the other.
+    // Either branch ends the process, so nothing is lost when the other one is dropped.
     let signal = tokio::select! {
         signal = stop_signal() => signal?,
-        // Whoever watches over this process starts it again. Nothing is stopped in order: topics cannot be closed any more.
+        // A supervisor is expected to restart the process. There is no graceful shutdown, because topics cannot be
+        // closed without metadata.
         reason = storage.metadata.stopped() => return Err(MetadataStopped { reason }.into()),
     };
     info!(signal, "stopping");
@@ -146,7 +146,8 @@ async fn serve(args: &Args, serving: &Serving, keys: &Standalone, offer: &Offer)
     Ok(())
 }
 
-/// What clients are told: the original's default is the host's name, which is wrong for a node on loopback.
+/// Returns the host that is advertised to clients. Pulsar defaults to the machine's host name, which is wrong for a
+/// server that is bound to loopback.
 fn advertised_host(configured: &Host, bind: IpAddr) -> String {
     configured.before_port().unwrap_or_else(|| match bind {
         ip if ip.is_loopback() || ip.is_unspecified() => "localhost".to_owned(),
@@ -155,13 +156,13 @@ fn advertised_host(configured: &Host, bind: IpAddr) -> String {
     })
 }
 
-/// Everything durable.
+/// The persistent state of a standalone server: its metadata store, its bookie and the ledger client on top of them.
 pub(crate) struct Storage {
     pub(crate) metadata: Arc<EmbeddedStore>,
     pub(crate) bookie: Arc<Bookie>,
     access: Arc<dyn BookieAccess>,
     pub(crate) ledgers: Arc<Ledgers>,
-    /// Of the cluster that this node forms.
+    /// The BookKeeper instance id of the cluster that this node forms.
     instance_id: String,
 }
 
@@ -180,13 +181,13 @@ impl Storage {
         if !disk.supports_direct() {
             warn!(
                 folder = %args.data_dir.display(),
-                "the file system does not take direct writes; buffered ones cost several times the CPU"
+                "the file system does not support direct I/O; buffered writes use several times as much CPU"
             );
         }
         let bookie_config = BookieConfig {
             recent_bytes: budget.recent_blocks(),
             index_cache_bytes: budget.index_cache,
-            // The broker asks for many entries at once.
+            // No read-ahead is needed, because the broker reads many entries at once.
             read_ahead_bytes: 0,
             lends_log: keys.commit_on_io_threads,
             queue_bytes: budget.publish_buffer + (max_message_bytes as usize),
@@ -217,7 +218,7 @@ impl Storage {
         }
     }
 
-    /// Everything acknowledged is durable already; this stops the threads.
+    /// Stops the storage threads. Everything that was acknowledged is durable already.
     pub(crate) async fn close(self) {
         self.bookie.close();
         if let Some(end) = self.bookie.end() {

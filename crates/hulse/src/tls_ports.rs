@@ -1,4 +1,4 @@
-//! What a broker's keys say about TLS, made into what its ports offer.
+//! Converts a server's TLS keys into the TLS settings of its ports.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,24 +7,24 @@ use hulse_config::Tls as Keys;
 use thiserror::Error;
 use tls::{Clients, Identity, ServerSettings, ServerTls, Speaking, TlsError};
 
-/// Why the ports for TLS cannot be opened.
+/// The reason why the TLS ports cannot be opened.
 #[derive(Debug, Error)]
 pub(crate) enum TlsPortError {
-    #[error("TLS needs {key}: name the file (PEM)")]
+    #[error("TLS needs {key}: set it to a PEM file")]
     NoFile { key: &'static str },
     #[error(
-        "{key} asks for TLS, but no port offers it: set brokerServicePortTls (the usual one is 6651) or webServicePortTls (8443), or take {key} away"
+        "{key} needs TLS, but there is no TLS port: set brokerServicePortTls (usually 6651) or webServicePortTls (usually 8443), or remove {key}"
     )]
     NoPort { key: &'static str },
     #[error(
-        "tlsRequireTrustedClientCertOnConnect needs tlsTrustCertsFilePath: the authorities of the clients' certificates (PEM)"
+        "tlsRequireTrustedClientCertOnConnect needs tlsTrustCertsFilePath: a PEM file with the CA certificates that verify clients"
     )]
     NobodyTrusted,
-    #[error("cannot offer TLS")]
+    #[error("cannot set up TLS")]
     Tls(#[from] TlsError),
 }
 
-/// For all ports of a broker.
+/// Loads the certificates and builds the TLS settings for a server's ports.
 pub(crate) fn offered(keys: &Keys) -> Result<ServerTls, TlsPortError> {
     let needed = |key, path: &str| match path {
         "" => Err(TlsPortError::NoFile { key }),
@@ -52,7 +52,7 @@ pub(crate) fn offered(keys: &Keys) -> Result<ServerTls, TlsPortError> {
     Ok(ServerTls::new(settings)?)
 }
 
-/// Whoever has set these counts on TLS. `has_port`: there is one that offers it.
+/// Rejects keys that only make sense with TLS if there is no TLS port, because the operator relies on them.
 pub(crate) fn check_counted_on(keys: &Keys, has_port: bool) -> Result<(), TlsPortError> {
     match counted_on(keys) {
         Some(key) if !has_port => Err(TlsPortError::NoPort { key }),
@@ -60,7 +60,7 @@ pub(crate) fn check_counted_on(keys: &Keys, has_port: bool) -> Result<(), TlsPor
     }
 }
 
-/// One of those keys that is set.
+/// Returns the first key that is set and requires a TLS port, if any.
 pub(crate) fn counted_on(keys: &Keys) -> Option<&'static str> {
     let counted_on = [
         ("tlsEnabled", keys.tls_enabled),

@@ -1,4 +1,4 @@
-//! What is copied, in which order.
+//! Copies the files of a backup, from a running server or from a stopped one, in the required order.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -19,15 +19,16 @@ const SYNC_CONTENT: SyncPoint = SyncPoint("backup-content");
 /// Makes the names of copied files durable.
 const SYNC_NAMES: SyncPoint = SyncPoint("backup-names");
 
-/// Stays free on the disk of the copy, which may be that of a server, too: one refuses messages when half of it is left.
+/// Free space that a backup leaves on the target disk. A server may use the same disk, and it rejects messages when
+/// only half of this amount is left.
 const KEPT_BYTES: u64 = 128 << 20;
-/// How often it is looked whether to go on, in copied bytes.
+/// Number of copied bytes between checks of the free space and progress reports.
 const LOOK_BYTES: u64 = 1 << 20;
 
-/// Where everything durable lies in a data folder.
+/// The subdirectories of a data directory that hold durable data.
 const FOLDERS: [&str; 3] = [STORE_FOLDER, "log", "sorted"];
 
-/// The data of a server in this process.
+/// The storage of the server that runs in this process.
 pub(crate) struct Running {
     pub(crate) root: PathBuf,
     pub(crate) metadata: Arc<EmbeddedStore>,
@@ -35,23 +36,24 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Copies the data as they are at one instant after the call, while the server goes on. Blocks. The length of the copy in bytes.
+    /// Copies the data as of one instant after the call while the server keeps running. Blocks, and returns the size of
+    /// the copy in bytes.
     pub(crate) fn copy(&self, target: &Path, report: Report<'_>) -> Result<u64, BackupError> {
         let target = Target::begin(&self.root, target)?;
-        // The log is cut while no metadata are written. So the metadata name nothing that the log has not got to, and the log holds
-        // nothing that the metadata have not heard of.
+        // The log is snapshotted while no metadata is written. So the metadata refers to nothing beyond the log
+        // snapshot, and the log holds nothing that the metadata does not know about.
         let (metadata, mut log) = self.metadata.copy(|| self.log.copy())?;
         let folder = Path::new(STORE_FOLDER);
         let metadata_bytes = allocated_bytes(&self.root.join(store_file()))?;
         let failed = |source| BackupError::Io { tried: "copy the log of", path: self.root.clone(), source };
         let mut work = Work::begin(&target, metadata_bytes + log.bytes().map_err(failed)?, report)?;
         metadata.write(target.disk(), folder, &mut |bytes| work.advance(bytes))?;
-        // Its pages also hold what only the database needs.
+        // The database file also has pages for internal use, which are part of the total but are not copied.
         work.copied = work.copied.max(metadata_bytes);
         let mut began = now();
         while let Some(bytes) = log.step(target.disk()).map_err(failed)? {
             work.advance(bytes).map_err(failed)?;
-            // Publishers wait for the same disk, as a rule: half of the time it is theirs alone.
+            // Publishes usually wait for the same disk, so leave it to them for half of the time.
             std::thread::sleep(now().duration_since(began));
             began = now();
             if log.is_in_the_way() {
@@ -64,7 +66,7 @@ impl Running {
     }
 }
 
-/// Copies a data folder that no server runs on, file by file.
+/// Copies a data directory that no server is using, file by file.
 pub(super) fn copy_stopped(source: &RealDisk, target: &Path, report: Report<'_>) -> Result<u64, BackupError> {
     let target = Target::begin(source.root(), target)?;
     let failed = |path: &Path| {
@@ -74,7 +76,7 @@ pub(super) fn copy_stopped(source: &RealDisk, target: &Path, report: Report<'_>)
     let (mut folders, mut files) = (Vec::new(), Vec::new());
     for folder in FOLDERS.map(Path::new) {
         let names = match source.list(folder) {
-            // Nothing was ever sorted.
+            // The sorted tier does not exist until the first compaction.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             names => names.map_err(failed(folder))?,
         };
@@ -107,19 +109,19 @@ fn copy_file(source: &RealDisk, path: &Path, work: &mut Work<'_>) -> io::Result<
     Ok(())
 }
 
-/// What a stop leaves and the next start removes: freed segments, and whatever was not finished.
+/// Returns whether a file is a leftover that the next start would remove: a freed segment or an unfinished file.
 fn is_left_over(name: &str) -> bool {
     [".free", ".unfinished", ".new"].iter().any(|end| name.ends_with(end))
 }
 
-/// What the file takes on the disk: it may have holes.
+/// Returns the disk space that a file occupies, which is less than its length if it is sparse.
 fn allocated_bytes(path: &Path) -> Result<u64, BackupError> {
     let found = std::fs::metadata(path);
     let found = found.map_err(|source| BackupError::Io { tried: "measure", path: path.to_owned(), source })?;
     Ok((found.blocks() * 512).min(found.len()))
 }
 
-/// A copy that is being written.
+/// The progress of a backup that is being written.
 struct Work<'a> {
     target: &'a Target,
     report: Report<'a>,
@@ -129,7 +131,7 @@ struct Work<'a> {
 }
 
 impl<'a> Work<'a> {
-    /// `total`: what will be written, in bytes.
+    /// Checks that the target disk has enough free space for `total` bytes plus the reserve.
     fn begin(target: &'a Target, total: u64, report: Report<'a>) -> Result<Work<'a>, BackupError> {
         let root = target.disk().root();
         let measured = target.disk().available_bytes();
@@ -142,16 +144,16 @@ impl<'a> Work<'a> {
         Ok(Work { target, report, total, copied: 0, looked_at: 0 })
     }
 
-    /// So many bytes more are copied. An error if the copy is to end there.
+    /// Records that `bytes` more were copied. Returns an error if the backup must be aborted.
     fn advance(&mut self, bytes: u64) -> io::Result<()> {
         self.copied += bytes;
         if self.copied - self.looked_at < LOOK_BYTES {
             return Ok(());
         }
         self.looked_at = self.copied;
-        // Whoever else writes to that disk comes first.
+        // Other users of the target disk have priority over the backup.
         if self.target.disk().available_bytes()? < KEPT_BYTES {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk of the copy is running full"));
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "the target disk of the backup is nearly full"));
         }
         (self.report)(Progress { copied: self.copied, total: self.total })
     }

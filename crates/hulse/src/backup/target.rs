@@ -1,4 +1,4 @@
-//! The folder that becomes a copy.
+//! The target directory of a backup: its creation, completion and cleanup.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -15,10 +15,11 @@ use crate::data_folder;
 const FOLDER_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
-/// A folder that is becoming a copy. Dropped before [`Target::finish`], it is as it was before.
+/// A directory into which a backup is being written. If it is dropped before [`Target::finish`], the partial copy is
+/// removed.
 pub(super) struct Target {
     folder: Folder,
-    /// Held until the folder is whole or empty.
+    /// Holds the directory's lock until the backup is complete or has been removed.
     disk: RealDisk,
 }
 
@@ -29,7 +30,7 @@ struct Folder {
 }
 
 impl Target {
-    /// Takes a new or an empty folder for a copy of `source`, and marks it as unfinished.
+    /// Claims a new or empty directory for a backup of `source`, and marks it as unfinished.
     pub(super) fn begin(source: &Path, root: &Path) -> Result<Target, BackupError> {
         let failed = |tried| move |source| BackupError::Io { tried, path: root.to_owned(), source };
         if data_folder::is_unfinished(root) {
@@ -39,26 +40,26 @@ impl Target {
             Ok(false) => return Err(BackupError::NotEmpty { target: root.to_owned() }),
             Ok(true) => false,
             Err(error) if error.kind() == io::ErrorKind::NotFound => true,
-            Err(error) => return Err(failed("list the folder")(error)),
+            Err(error) => return Err(failed("list the directory")(error)),
         };
         let parent = root.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         if is_new && !parent.is_dir() {
             return Err(BackupError::NoParent { target: root.to_owned(), parent: parent.to_owned() });
         }
-        let place = fs::canonicalize(if is_new { parent } else { root }).map_err(failed("find the folder"))?;
-        if place.starts_with(fs::canonicalize(source).map_err(failed("find the data folder of"))?) {
+        let place = fs::canonicalize(if is_new { parent } else { root }).map_err(failed("resolve the directory"))?;
+        if place.starts_with(fs::canonicalize(source).map_err(failed("resolve the data directory for"))?) {
             return Err(BackupError::Inside { target: root.to_owned(), root: source.to_owned() });
         }
         if is_new {
-            DirBuilder::new().mode(FOLDER_MODE).create(root).map_err(failed("create the folder"))?;
-            File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed("sync the parent of"))?;
+            DirBuilder::new().mode(FOLDER_MODE).create(root).map_err(failed("create the directory"))?;
+            File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed("fsync the parent directory of"))?;
         } else {
             let mode = Permissions::from_mode(FOLDER_MODE);
-            fs::set_permissions(root, mode).map_err(failed("close to others the folder"))?;
+            fs::set_permissions(root, mode).map_err(failed("restrict the permissions of the directory"))?;
         }
         if let Err(error) = data_folder::begin_copy(source, root) {
             if is_new {
-                // Fails if somebody else is at work there.
+                // This fails if another process is writing to the directory.
                 let _ = fs::remove_dir(root);
             }
             return Err(match error.kind() {
@@ -75,7 +76,7 @@ impl Target {
         &self.disk
     }
 
-    /// Makes the copy a data folder. Its files are durable already.
+    /// Turns the copy into a valid data directory. Its files must already be durable.
     pub(super) fn finish(mut self) -> Result<(), BackupError> {
         let Folder { root, is_whole, .. } = &mut self.folder;
         let ended = close_to_others(root).and_then(|()| data_folder::end_copy(root));
@@ -106,7 +107,7 @@ impl Drop for Folder {
         let removed = data_folder::discard_copy(&self.root)
             .and_then(|()| if self.is_new { fs::remove_dir(&self.root) } else { Ok(()) });
         if let Err(error) = removed {
-            warn!(folder = %self.root.display(), %error, "cannot remove an unfinished copy: delete it by hand");
+            warn!(folder = %self.root.display(), %error, "cannot remove an unfinished backup; delete the directory manually");
         }
     }
 }

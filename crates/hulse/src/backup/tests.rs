@@ -1,3 +1,5 @@
+//! Tests of `hulse backup` on running and stopped servers, with real files.
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 use crate::standalone::{self, Storage};
 
-/// Everything durable of a server on that folder, opened as `hulse standalone` does.
+/// Opens the storage in `root` as `hulse standalone` does.
 async fn open(root: &Path) -> Result<Storage, AnyError> {
     let args = standalone::Args::try_parse_from(["standalone", "--data-dir", root.to_str().unwrap()])?;
     let values = Values::collect(Of::Standalone, None, std::iter::empty(), &[])?;
@@ -38,10 +40,12 @@ fn names(folder: &Path) -> Vec<String> {
     names
 }
 
-/// What is known of the ledgers that one thread makes: whether each is there for certain. One that is being made or deleted is not named.
+/// The ledgers of one worker thread, each with whether it exists. A ledger that is being created or deleted is not
+/// listed.
 type Known = Mutex<BTreeMap<LedgerId, bool>>;
 
-/// Makes and deletes ledgers, in the metadata store and in the log, and notes how far each of the two is.
+/// Keeps creating and deleting ledgers in the metadata store and the log, while each of them records the other's
+/// progress.
 async fn work(storage: &Storage, known: &Known, stops: &AtomicBool) {
     while !stops.load(Ordering::Relaxed) {
         let ledger = storage.ledgers.create(Vec::new()).await.unwrap().writer.ledger();
@@ -57,7 +61,7 @@ async fn work(storage: &Storage, known: &Known, stops: &AtomicBool) {
     }
 }
 
-/// Lets the threads beside a test end, also when it fails.
+/// Stops the worker threads of a test when it is dropped, even if the test fails.
 struct Stop<'a>(&'a AtomicBool);
 
 impl Drop for Stop<'_> {
@@ -81,7 +85,7 @@ fn a_copy_of_any_moment_opens_with_everything_that_was_acknowledged_before() {
         let _stop = Stop(&stops);
         let source = running(&root, &storage);
         for round in 0..200 {
-            // How far the threads come during a copy is up to the machine.
+            // How much the workers get done during one backup depends on the machine.
             if round >= 8 && is_enough() {
                 break;
             }
@@ -144,28 +148,28 @@ fn what_cannot_take_a_copy_is_refused_and_left_alone() {
     let [full, half, inner] = ["full", "half", "data/copy"].map(|name| folder.path().join(name));
     fs::create_dir(&full).unwrap();
     fs::write(full.join("thesis.tex"), "x").unwrap();
-    assert_eq!(copy(&full), "cannot copy to `/full`, which is not empty: choose a new or an empty folder");
+    assert_eq!(copy(&full), "cannot copy to `/full`, which is not empty: choose a new or empty directory");
     assert_eq!(names(&full), ["thesis.tex"]);
 
     assert_eq!(
         copy(&inner),
-        "cannot copy to `/data/copy`, which lies in the data folder `/data` itself: choose another place"
+        "cannot copy to `/data/copy`, which is inside the data directory `/data`: choose another target"
     );
     assert_eq!(
         copy(&folder.path().join("x/y")),
-        "cannot copy to `/x/y`, because there is no folder `/x`: create it first, or mount its disk"
+        "cannot copy to `/x/y`, because the directory `/x` does not exist: create it first, or mount its disk"
     );
     assert!(!inner.exists() && !folder.path().join("x").exists());
 
-    // As a kill leaves it.
+    // Leave the target in the state that a killed backup would.
     std::mem::forget(target::Target::begin(&root, &half).unwrap());
     assert_eq!(
         copy(&half),
-        "cannot copy to `/half`: it holds another copy that is not finished; wait for that, or delete it if nobody is at work on it"
+        "cannot copy to `/half`: it holds another backup that is not finished; wait for that backup, or delete it if it is no longer running"
     );
     let error = block_on(open(&half)).err().unwrap().to_string();
     assert!(
-        error.ends_with("is a copy that was not finished: delete it, and take another with `hulse backup`"),
+        error.ends_with("is a backup that was not finished: delete it, and take a new one with `hulse backup`"),
         "{error}"
     );
 }
@@ -179,13 +183,13 @@ fn who_connects_and_says_nothing_does_not_delay_a_stop() {
         let control = control::Control::serve(running(&root, &storage)).unwrap();
         let connect = || tokio::net::UnixStream::connect(root.join("CONTROL"));
         let _silent = connect().await.unwrap();
-        // Connections are taken in their order, so this answer comes after the first was.
+        // Connections are accepted in order, so this response proves that the silent connection was accepted too.
         let mut other = connect().await.unwrap();
         other.write_all(b"hello\0").await.unwrap();
         let mut answer = String::new();
         other.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("failed "), "{answer}");
-        tokio::time::timeout(Duration::from_secs(5), control.stop()).await.expect("nobody is waited for");
+        tokio::time::timeout(Duration::from_secs(5), control.stop()).await.expect("shutdown does not wait for the silent client");
         storage.close().await;
     });
 }
@@ -213,7 +217,7 @@ fn a_copy_that_is_called_off_leaves_nothing() {
     let error = running(&root, &storage).copy(&target, &mut report).unwrap_err();
     assert_eq!(cli_tools::chain(&error), "cannot copy the metadata store: enough");
     assert!(seen.len() == 1 && seen[0].copied < seen[0].total && !target.exists());
-    // An empty folder stays, and can be used.
+    // A target directory that existed before is kept, and can be used again.
     fs::create_dir(&target).unwrap();
     running(&root, &storage).copy(&target, &mut |_| Err(io::Error::other("enough"))).unwrap_err();
     assert!(names(&target).is_empty());

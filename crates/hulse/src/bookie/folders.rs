@@ -1,4 +1,5 @@
-//! The folders of a bookie: taken for this process, each once, whatever they are for.
+//! The directories of a bookie. Each one is locked once for this process, even if it is configured for several
+//! purposes.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -17,42 +18,42 @@ use tracing::{error, warn};
 
 use crate::data_folder::{self, DataFolderError};
 
-/// The folders of the configuration, all of them held by this process.
+/// The configured directories, all locked by this process.
 pub(super) struct Folders {
-    /// Journal, ledger and index folders, in this order, each path once.
+    /// Journal, ledger and index directories, in this order, each path once.
     pub(super) all: Vec<Folder>,
-    /// One log for each journal folder.
+    /// One log for each journal directory.
     pub(super) logs: Vec<LogFolder>,
     held: Held,
 }
 
-/// Where the sorted tiers lie.
+/// The locations of the sorted tiers.
 pub(super) struct Tiers {
-    /// Of each log; `None`: beside it.
+    /// The disk of each log's sorted tier. `None` means that the tier is in the log's own directory.
     pub(super) disks: Vec<Option<Arc<dyn Disk>>>,
-    /// Whether one of them lies on another file system than its log.
+    /// Whether any tier is on a different file system than its log.
     pub(super) are_apart: bool,
 }
 
-/// Beside a log: the ledger folder that its sorted tier lies in, as it is configured. Written once, because more ledger folders
-/// must not change it.
+/// The file next to a log that names the ledger directory of its sorted tier, as configured. It is written only once,
+/// because adding ledger directories must not move the tier.
 const TIER_FILE: &str = "TIER";
 
-/// Why folders cannot be used.
+/// The reason why the configured directories cannot be used.
 #[derive(Debug, Error)]
 pub(super) enum FoldersError {
-    #[error("{key} names no folder")]
+    #[error("{key} must name at least one directory")]
     None { key: &'static str },
     #[error("{key} names `{folder}` twice")]
     Twice { key: &'static str, folder: String },
     #[error(
-        "{key}: `{first}` and `{second}` lie on one file system, and allowMultipleDirsUnderSameDiskPartition=false"
+        "{key}: `{first}` and `{second}` are on the same file system, and allowMultipleDirsUnderSameDiskPartition=false"
     )]
     SameDisk { key: &'static str, first: String, second: String },
-    #[error("cannot look at `{folder}`")]
+    #[error("cannot access `{folder}`")]
     Look { folder: String, source: std::io::Error },
     #[error(
-        "`{}` says that what was compacted of this log lies in `{tier}`, which ledgerDirectories does not name: name it again",
+        "`{}` records that the compacted data of this log is in `{tier}`, which is missing from ledgerDirectories: add it again",
         file.display()
     )]
     TierGone { file: PathBuf, tier: String },
@@ -61,7 +62,8 @@ pub(super) enum FoldersError {
 }
 
 impl Folders {
-    /// With `without_lost`, journal folders that cannot be used or have lost their cookie are left out, and the storage is told so.
+    /// Creates and locks the directories. With `without_lost`, journal directories that are unusable or have lost their
+    /// cookie are passed to the storage as lost instead of causing an error.
     pub(super) fn open(keys: &Keys, without_lost: bool) -> Result<Folders, FoldersError> {
         let mut held = Held::default();
         let mut all: Vec<Folder> = Vec::new();
@@ -81,10 +83,10 @@ impl Folders {
                 let is_log = key == "journalDirectories";
                 let taken = held.take(configured);
                 if is_log && without_lost && (taken.is_err() || !folder.cookie_file().exists()) {
-                    let why = taken.err().map_or("it has lost its cookie".to_owned(), |error| cli_tools::chain(&error));
+                    let why = taken.err().map_or("its cookie is missing".to_owned(), |error| cli_tools::chain(&error));
                     error!(
                         folder = configured,
-                        why, "this journal folder cannot be used and is left out, as asked for"
+                        why, "journal directory is unusable; starting without it as requested"
                     );
                     logs.push(LogFolder { path: configured.clone(), disk: Err(why.into()) });
                     continue;
@@ -97,7 +99,7 @@ impl Folders {
                     if !disk.supports_direct() {
                         warn!(
                             folder = configured,
-                            "the file system does not take direct writes; buffered ones cost several times the CPU"
+                            "the file system does not support direct I/O; buffered writes use several times as much CPU"
                         );
                     }
                     logs.push(LogFolder { path: configured.clone(), disk: Ok(disk as Arc<dyn Disk>) });
@@ -107,8 +109,8 @@ impl Folders {
         Ok(Folders { all, logs, held })
     }
 
-    /// The disk for each log's sorted tier. Logs and ledger folders go together by their places in the configuration. Only for
-    /// folders whose cookies are right: the choice is noted in them.
+    /// Returns the disk for each log's sorted tier. Journal and ledger directories are paired by their position in the
+    /// configuration. Call this only after the cookie check, because it records the choice in the directories.
     pub(super) fn tiers(&mut self, keys: &Keys) -> Result<Tiers, FoldersError> {
         let ledgers = &keys.ledger_directories.0;
         let mut tiers = Tiers { disks: Vec::new(), are_apart: false };
@@ -128,12 +130,12 @@ impl Folders {
         Ok(tiers)
     }
 
-    /// Where they lie.
+    /// Returns the paths of all directories.
     pub(super) fn paths(&self) -> Vec<PathBuf> {
         self.all.iter().map(|folder| folder.home.clone()).collect()
     }
 
-    /// What the configuration says the cookie is.
+    /// Builds the cookie that the configuration describes.
     pub(super) fn cookie(&self, keys: &Keys, bookie: &BookieId, instance_id: Option<String>) -> Cookie {
         let index = &keys.index_directories.0;
         Cookie {
@@ -166,25 +168,25 @@ fn check_disks(key: &'static str, folders: &[String]) -> Result<(), FoldersError
     Ok(())
 }
 
-/// The file system that a folder lies on.
+/// Returns the device id of the file system that holds a directory.
 fn device(folder: &str) -> Result<u64, FoldersError> {
     let look = |source| FoldersError::Look { folder: folder.to_owned(), source };
     std::fs::metadata(folder).map(|found| found.dev()).map_err(look)
 }
 
-/// `journalDirectories`, or its older form.
+/// Returns `journalDirectories`, or the legacy `journalDirectory` if that is empty.
 fn journals(keys: &Keys) -> &[String] {
     if keys.journal_directories.0.is_empty() { &keys.journal_directory.0 } else { &keys.journal_directories.0 }
 }
 
-/// What was taken so far, by its real path.
+/// The directories that are locked so far, by canonical path.
 #[derive(Default)]
 struct Held {
     disks: HashMap<PathBuf, Arc<RealDisk>>,
 }
 
 impl Held {
-    /// The folder's disk, and whether it was taken just now.
+    /// Locks a directory unless it is locked already. Returns its disk, and whether this call locked it.
     fn take(&mut self, folder: &str) -> Result<(Arc<RealDisk>, bool), FoldersError> {
         let home = Path::new(folder).join(HOME_FOLDER);
         let look = |source| FoldersError::Look { folder: folder.to_owned(), source };
@@ -199,7 +201,8 @@ impl Held {
     }
 }
 
-/// The ledger folder of a log: the one that was chosen at its first start, or `choice` from now on.
+/// Returns the ledger directory that was recorded for a log at its first start. If there is none, records and returns
+/// `choice`.
 fn tier_of(journal: &str, choice: &str, ledgers: &[String]) -> Result<String, FoldersError> {
     let file = Path::new(journal).join(HOME_FOLDER).join(TIER_FILE);
     let look = |source| FoldersError::Look { folder: file.display().to_string(), source };
@@ -235,6 +238,6 @@ mod tests {
         assert_eq!(tier_of(&journal, "/l1", &names(&["/l1"])).unwrap(), "/l1");
         assert_eq!(tier_of(&journal, "/l2", &names(&["/l1", "/l2"])).unwrap(), "/l1");
         let error = tier_of(&journal, "/l2", &names(&["/l2"])).unwrap_err().to_string();
-        assert!(error.contains("lies in `/l1`"), "{error}");
+        assert!(error.contains("is in `/l1`"), "{error}");
     }
 }

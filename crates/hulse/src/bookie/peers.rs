@@ -1,4 +1,4 @@
-//! Other bookies, for the admin pages: reached as clients of ledgers reach them.
+//! Access to other bookies for the admin API, through the ledger client.
 
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ use metadata::MetadataStore;
 use rand::SeedableRng;
 use tokio::runtime::Handle;
 
-/// What one answer may hold, in bytes: a page is for looking, not for copying ledgers.
+/// Maximum size of one response in bytes. The admin API is for inspecting ledgers, not for copying them.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
 
 pub(super) struct Remote {
     pub(super) store: Arc<dyn MetadataStore>,
     pub(super) root: LedgersRoot,
-    /// How bookies are reached, or why they cannot be.
+    /// The settings for connections to bookies, or the reason why they are invalid.
     pub(super) remote: Result<RemoteConfig, String>,
 }
 
@@ -46,7 +46,7 @@ impl Peers for Remote {
     ) -> Result<Vec<(EntryId, Bytes)>, String> {
         if self.root != LedgersRoot::default() {
             return Err(format!(
-                "entries can be shown in clusters below /ledgers only, this one is below {}",
+                "entries can only be shown for clusters whose ledgers root is /ledgers; this cluster uses {}",
                 self.root
             ));
         }
@@ -84,7 +84,7 @@ impl Peers for Remote {
 
     async fn space(&self, bookie: &BookieId) -> Result<Space, String> {
         let info = self.connect(bookie).await?.info().await.map_err(|error| cli_tools::chain(&error))?;
-        let missing = || "it does not tell".to_owned();
+        let missing = || "the bookie did not report its disk space".to_owned();
         let field = |field: Option<i64>| field.and_then(|bytes| u64::try_from(bytes).ok()).ok_or_else(missing);
         Ok(Space { free: field(info.free_disk_bytes)?, total: field(info.total_disk_bytes)? })
     }

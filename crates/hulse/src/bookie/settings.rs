@@ -1,4 +1,4 @@
-//! Typed settings of what the keys say: the bookie's name, its cluster's metadata, its port, its memory.
+//! Converts the keys of a bookie into typed settings: its id, its cluster's metadata, its port and its memory budget.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,42 +15,42 @@ use ledger::remote::{RemoteConfig, RemoteTlsFiles, TlsError};
 use metadata::{Address, AddressError, ConnectOptions, ServiceUri};
 use thiserror::Error;
 
-/// Typed settings that belong together.
+/// The settings with which a bookie identifies itself and joins its cluster.
 #[derive(Debug)]
 pub(crate) struct Site {
     pub(crate) identity: IdentitySettings,
     pub(crate) metadata: ServiceUri,
     pub(crate) root: LedgersRoot,
     pub(crate) layout: Layout,
-    /// How the metadata store is reached.
+    /// The options for the connection to the metadata store.
     pub(crate) connecting: ConnectOptions,
 }
 
-/// Keys that are wrong together.
+/// A missing key or an invalid combination of keys.
 #[derive(Debug, Error)]
 pub(crate) enum SettingsError {
     #[error(
-        "metadataServiceUri is not set: expected for example zk+hierarchical://host:2181/ledgers, or metadata-store:memory:local to try \
-         a bookie alone"
+        "metadataServiceUri is not set: expected for example zk+hierarchical://host:2181/ledgers, or metadata-store:memory:local to try a single bookie"
     )]
     NoMetadata,
-    #[error("onlySecureClientsAllowed=true needs TLS: set tlsProviderFactoryClass and its files")]
+    #[error("onlySecureClientsAllowed=true needs TLS: set tlsProviderFactoryClass and the certificate and key files")]
     NobodySecure,
-    #[error("metadataServiceUri or zkServers is not right")]
+    #[error("metadataServiceUri or zkServers is invalid")]
     Metadata(#[from] AddressError),
     #[error("metadataServiceUri names the root `{root}`: expected an absolute path other than `/`, such as /ledgers")]
     Root { root: String },
-    #[error("bookiePort=0 needs allowEphemeralPorts=true and a bookieId: the port is another one after each start")]
+    #[error("bookiePort=0 needs allowEphemeralPorts=true and a bookieId, because the port changes with every start")]
     EphemeralPort,
-    #[error("tlsKeyStoreType={given} is not possible: expected PEM, for key, certificates and trust store alike")]
+    #[error("tlsKeyStoreType={given} is not supported: the key, certificates and trust store must all be PEM files")]
     KeyStoreType { given: String },
-    #[error("{key} is not set, but tlsProviderFactoryClass asks for TLS")]
+    #[error("{key} is not set, but tlsProviderFactoryClass enables TLS")]
     NoTlsFile { key: &'static str },
-    #[error("other bookies cannot be reached with TLS")]
+    #[error("cannot set up TLS for connections to other bookies")]
     RemoteTls(#[from] TlsError),
 }
 
-/// What is rewritten when. `at_once`: the sorted tier lies on other disks than the log.
+/// Builds the compaction settings. `at_once` is set if the sorted tier is on other disks than the log; each segment is
+/// then moved as soon as it is full.
 pub(super) fn compaction(keys: &Keys, budget: &Budget, at_once: bool) -> CompactionConfig {
     let rate = |number: u32| hulse_config::limit(number).map(u64::from);
     let rate = match keys.is_throttle_by_bytes {
@@ -76,7 +76,7 @@ pub(super) fn compaction(keys: &Keys, budget: &Budget, at_once: bool) -> Compact
     }
 }
 
-/// Which threads, limits and certificates the port has.
+/// Builds the settings of the bookie port: threads, limits and certificates.
 pub(super) fn wire(keys: &Keys, address: SocketAddr, budget: &Budget) -> Result<WireConfig, SettingsError> {
     let limit = |number: u32| hulse_config::limit(number).map(|number| number as usize);
     let defaults = WireConfig::default();
@@ -99,7 +99,8 @@ pub(super) fn wire(keys: &Keys, address: SocketAddr, budget: &Budget) -> Result<
     })
 }
 
-/// How other bookies are reached: with TLS if this one offers it, because one configuration counts for all.
+/// Builds the settings for connections to other bookies. They use TLS if this bookie offers it, because all bookies of
+/// a cluster share one configuration.
 pub(crate) fn remote_config(keys: &Keys) -> Result<RemoteConfig, SettingsError> {
     if !uses_tls(keys)? {
         return Ok(RemoteConfig::default());
@@ -143,20 +144,20 @@ pub(super) fn tls(keys: &Keys) -> Result<Option<TlsConfig>, SettingsError> {
     }))
 }
 
-/// The parts of `--memory-limit`. What is left over belongs to code, stacks and the allocator.
+/// The shares of `--memory-limit`, in bytes. The remainder is left for code, stacks and the allocator.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Budget {
     /// Adds in progress and half-read frames, over all connections.
     pub(super) requests: usize,
-    /// Entries that were read and are not yet taken by their sockets.
+    /// Entries that were read and are not yet written to their sockets.
     pub(super) answers: usize,
-    /// Fresh commit blocks, for reads of tailing consumers.
+    /// Recent commit blocks, kept for the reads of tailing consumers.
     pub(super) recent: usize,
     /// Index tables of sealed segments.
     pub(super) indexes: usize,
-    /// Entries that were read ahead for readers that ask for one after the other.
+    /// Entries that were read ahead for sequential readers.
     pub(super) ahead: usize,
-    /// What compaction holds while it merges segments.
+    /// The buffers of compaction while it merges segments.
     pub(super) compaction: usize,
 }
 
@@ -220,7 +221,7 @@ fn metadata_of(keys: &Keys) -> Result<ServiceUri, SettingsError> {
     Ok(ServiceUri::from_legacy(&keys.zk_servers, root, Some(&keys.ledger_manager_factory_class))?)
 }
 
-/// Only BookKeeper's own way to ZooKeeper keeps the node LAYOUT.
+/// Only BookKeeper's native ZooKeeper driver maintains the `LAYOUT` node.
 fn layout(metadata: &ServiceUri) -> Layout {
     match (&metadata.store, metadata.ledger_manager) {
         (Address::ZooKeeper { chroot: None, .. }, manager) => Layout::Kept(match manager {
@@ -300,7 +301,7 @@ mod tests {
     fn settings_that_are_wrong_together() {
         for (sets, expected) in [
             (&[][..], "metadataServiceUri is not set"),
-            (&["metadataServiceUri=zk://a:2181"], "not right"),
+            (&["metadataServiceUri=zk://a:2181"], "is invalid"),
             (&["metadataServiceUri=metadata-store:memory:x", "bookiePort=0"], "allowEphemeralPorts"),
             (&["metadataServiceUri=metadata-store:memory:x", "bookiePort=0", "allowEphemeralPorts=true"], "bookieId"),
         ] {

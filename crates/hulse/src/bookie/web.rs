@@ -1,4 +1,4 @@
-//! The HTTP ports of a bookie: admin pages, and metrics where the original's configuration wants them on a port of their own.
+//! The HTTP ports of a bookie: the admin API, and a separate metrics port if the configuration asks for one.
 
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::path::PathBuf;
@@ -14,23 +14,23 @@ use tracing::warn;
 
 use crate::samples;
 
-/// Ports that are taken and not served yet.
+/// HTTP ports that are bound but not served yet.
 pub(crate) struct Doors {
     admin: Option<TcpListener>,
-    /// Of the admin pages.
+    /// The TLS settings of the admin port.
     tls: Option<ServerTls>,
     metrics: Option<TcpListener>,
 }
 
-/// Pages that are served.
+/// The running HTTP servers of a bookie.
 pub(crate) struct Web {
-    /// Of the admin pages.
+    /// The address of the admin port, if it is enabled.
     pub(crate) address: Option<SocketAddr>,
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// Why a port cannot be had.
+/// The reason why an HTTP port cannot be opened.
 #[derive(Debug, Error)]
 pub(crate) enum WebError {
     #[error(
@@ -39,14 +39,14 @@ pub(crate) enum WebError {
     Listen { key: &'static str, host: String, port: u16, source: std::io::Error },
     #[error("httpServerTlsEnable needs httpServerKeyStorePath: certificate and private key in one PEM file")]
     NoFile,
-    #[error("cannot serve the admin pages over HTTPS")]
+    #[error("cannot serve the admin API over HTTPS")]
     Tls(#[from] TlsError),
 }
 
 impl Doors {
     pub(crate) fn bind(keys: &Keys) -> Result<Doors, WebError> {
         let is_prometheus = keys.stats_provider_class.ends_with("PrometheusMetricsProvider");
-        // As in the original: where the admin pages are served, the metrics are among them and need no port of their own.
+        // As in BookKeeper, the admin port also serves the metrics, so they need no separate port if it is enabled.
         let own_port = is_prometheus && keys.prometheus_stats_http_enable && !keys.http_server_enabled;
         let admin = || listen("httpServerPort", &keys.http_server_host, keys.http_server_port);
         let metrics =
@@ -58,13 +58,13 @@ impl Doors {
         })
     }
 
-    /// Serves all pages on one port, only the metrics on the other.
+    /// Serves `pages` on the admin port and only `metrics` on the metrics port.
     pub(crate) fn serve(self, pages: Router, metrics: Router) -> std::io::Result<Web> {
         let (stop, stopping) = watch::channel(false);
         let stopped = || {
             let mut stopping = stopping.clone();
             async move {
-                // A dropped sender stops the doors as well.
+                // Dropping the sender also stops the servers.
                 let _ = stopping.wait_for(|stop| *stop).await;
             }
         };
@@ -83,7 +83,7 @@ impl Doors {
 }
 
 impl Web {
-    /// Answers what is under way, for as long as a client that reads needs.
+    /// Stops the servers. Requests in progress get a short grace period, enough for a client that reads its response.
     pub(crate) async fn stop(self) {
         const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
         let _ = self.stop.send(true);
@@ -91,7 +91,7 @@ impl Web {
             let abort = task.abort_handle();
             match tokio::time::timeout(PATIENCE, task).await {
                 Ok(Ok(())) => {}
-                Ok(Err(problem)) => warn!(?problem, "the admin pages ended early"),
+                Ok(Err(problem)) => warn!(?problem, "the admin HTTP server stopped unexpectedly"),
                 Err(_) => abort.abort(),
             }
         }
@@ -125,7 +125,7 @@ fn listen(key: &'static str, host: &str, port: u16) -> Result<TcpListener, WebEr
     open().map_err(|source| WebError::Listen { key, host: host.to_owned(), port, source })
 }
 
-/// What the system knows of this process.
+/// Returns the operating system's metrics of this process.
 pub(crate) fn process_metrics() -> Vec<Family> {
     let family = |sample: admin::Sample| Family {
         name: sample.name.to_owned(),

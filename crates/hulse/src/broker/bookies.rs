@@ -1,4 +1,4 @@
-//! The ledgers of a cluster, on bookies that are reached over the network.
+//! Sets up a broker's ledger client for the remote bookies of a cluster.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -23,7 +23,7 @@ use tracing::warn;
 use super::settings::Site;
 use super::stores::Stores;
 
-/// What an add carries besides the message.
+/// The allowance for the headers that an add request carries in addition to the message.
 const HEADERS_BYTES: usize = 10 << 10;
 
 pub(super) struct Bookies {
@@ -31,7 +31,7 @@ pub(super) struct Bookies {
     thread: Connections,
 }
 
-/// Why the bookies cannot be used.
+/// The reason why the ledger client cannot be set up.
 #[derive(Debug, Error)]
 pub(super) enum BookiesError {
     #[error(transparent)]
@@ -42,7 +42,7 @@ pub(super) enum BookiesError {
     Thread(#[from] std::io::Error),
 }
 
-/// Joins the cluster of bookies. None of them is contacted yet.
+/// Joins the BookKeeper cluster through its metadata. No bookie is contacted yet.
 pub(super) async fn connect(
     stores: &Stores,
     site: &Site,
@@ -83,8 +83,7 @@ pub(super) async fn connect(
         warn!(
             writable,
             needed,
-            "too few bookies take entries: no topic can be used before there are more (`hulse bookie`), or \
-             managedLedgerDefaultEnsembleSize, managedLedgerDefaultWriteQuorum and managedLedgerDefaultAckQuorum are lower"
+            "too few writable bookies; topics are unavailable until more are started (`hulse bookie`) or managedLedgerDefaultEnsembleSize, managedLedgerDefaultWriteQuorum and managedLedgerDefaultAckQuorum are lowered"
         );
     }
     let stores = DirectoryStores { ledgers: stores.bookkeeper.clone(), root, racks: stores.all.clone() };
@@ -95,7 +94,7 @@ pub(super) async fn connect(
     Ok(Bookies { ledgers: Arc::new(ledgers), thread })
 }
 
-/// When readers ask another bookie because one is slow.
+/// Builds the settings for speculative reads, or returns `None` if they are disabled.
 fn speculation(keys: &Keys) -> Option<Speculation> {
     let ms = |number: u32| Duration::from_millis(u64::from(number));
     let first = keys.speculative_read_timeout_ms;
@@ -106,7 +105,7 @@ fn speculation(keys: &Keys) -> Option<Speculation> {
     })
 }
 
-/// How bookies are chosen.
+/// Builds the settings for choosing bookies: placement policy, quarantine and isolation groups.
 fn directory(keys: &Keys, own_host: &str) -> DirectoryConfig {
     let seconds = |number: AtLeastOne| Duration::from_secs(u64::from(number.0));
     let racks = Minimum { count: keys.min_racks.0 as usize, is_enforced: keys.enforces_min_racks };
@@ -150,7 +149,7 @@ impl Connections {
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::Builder::new().name("bookies".to_owned()).spawn(move || {
-            // A dropped sender ends it as well.
+            // Dropping the sender also stops the thread.
             let _ = runtime.block_on(stopped);
             runtime.shutdown_background();
         })?;
@@ -160,7 +159,7 @@ impl Connections {
     fn stop(self) {
         let _ = self.stop.send(());
         if self.thread.join().is_err() {
-            warn!("the thread for connections to bookies did not end cleanly; nothing acknowledged is lost");
+            warn!("the thread for connections to bookies did not shut down cleanly; no acknowledged message is lost");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Typed settings of what the keys say of the cluster.
+//! Converts the cluster keys of a broker into typed settings.
 
 use bookkeeper_proto::LedgersRoot;
 use hulse_config::Cluster as Keys;
@@ -6,42 +6,39 @@ use ledger::Quorums;
 use metadata::{Address, AddressError, ServiceUri};
 use thiserror::Error;
 
-/// Where the cluster is, and how its ledgers lie on bookies.
+/// The cluster's name, the addresses of its metadata stores, and the default quorums of its ledgers.
 #[derive(Debug)]
 pub(super) struct Site {
     pub(super) cluster: String,
     pub(super) metadata: Address,
-    /// Of what several clusters may share; the same as `metadata` if they do not.
+    /// The configuration store, which several clusters may share. The same as `metadata` if none is configured.
     pub(super) configuration: Address,
-    /// Where bookies register and ledgers are named; the same as `metadata` unless the keys say otherwise.
+    /// The store for bookie registrations and ledger metadata. The same as `metadata` if none is configured.
     pub(super) bookkeeper: ServiceUri,
     pub(super) quorums: Quorums,
 }
 
-/// Keys that are missing, or wrong together.
+/// A missing key or an invalid combination of keys.
 #[derive(Debug, Error)]
 pub(super) enum SettingsError {
     #[error(
-        "clusterName is not set: name the cluster that this broker belongs to, as `hulse initialize-cluster-metadata` was told"
+        "clusterName is not set: set it to the name that was given to `hulse initialize-cluster-metadata`"
     )]
     NoCluster,
     #[error(
-        "metadataStoreUrl is not set: expected for example zk:host:2181 or etcd:http://host:2379. A service without any of it is \
-         `hulse standalone`"
+        "metadataStoreUrl is not set: expected for example zk:host:2181 or etcd:http://host:2379; to run without a metadata store, use `hulse standalone`"
     )]
     NoMetadata,
-    #[error("{key} is not right")]
+    #[error("{key} is invalid")]
     Address { key: &'static str, source: AddressError },
     #[error(
-        "{key}={address} is of this process alone, but a broker shares its metadata with bookies and other brokers: expected \
-         zk: or etcd:. A service by itself is `hulse standalone`"
+        "{key}={address} is an in-memory store, but a broker shares its metadata with bookies and other brokers: expected zk: or etcd:, or use `hulse standalone` for a single process"
     )]
     Alone { key: &'static str, address: Address },
-    #[error("bookkeeperMetadataServiceUri names the root `{root}`: only /ledgers is possible in this version")]
+    #[error("bookkeeperMetadataServiceUri names the root `{root}`: only /ledgers is supported in this version")]
     Root { root: String },
     #[error(
-        "managedLedgerDefaultEnsembleSize={ensemble}, managedLedgerDefaultWriteQuorum={write}, managedLedgerDefaultAckQuorum={ack}: \
-         expected an ensemble of at least the write quorum, and that of at least the ack quorum"
+        "managedLedgerDefaultEnsembleSize={ensemble}, managedLedgerDefaultWriteQuorum={write}, managedLedgerDefaultAckQuorum={ack}: expected ensemble size >= write quorum >= ack quorum"
     )]
     Quorums { ensemble: u32, write: u32, ack: u32 },
 }
@@ -78,7 +75,7 @@ impl Site {
     }
 }
 
-/// The first of two keys that is set.
+/// Parses the address in `key`, or in its legacy form `older` if `key` is not set.
 fn address(key: (&'static str, &str), older: (&'static str, &str)) -> Result<Option<Address>, SettingsError> {
     let Some((key, text)) = [key, older].into_iter().find(|(_, text)| !text.is_empty()) else { return Ok(None) };
     match text.parse().map_err(|source| SettingsError::Address { key, source })? {
@@ -116,7 +113,7 @@ mod tests {
         for (sets, expected) in [
             ("", "clusterName is not set"),
             ("clusterName=c", "metadataStoreUrl is not set"),
-            ("clusterName=c metadataStoreUrl=zk://a", "metadataStoreUrl is not right"),
+            ("clusterName=c metadataStoreUrl=zk://a", "metadataStoreUrl is invalid"),
             ("clusterName=c metadataStoreUrl=memory:local", "`hulse standalone`"),
             ("clusterName=c metadataStoreUrl=a bookkeeperMetadataServiceUri=zk://a/x", "only /ledgers"),
             (

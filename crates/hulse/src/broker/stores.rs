@@ -1,4 +1,5 @@
-//! The metadata of a cluster: one store, or up to three for what it shares with other clusters and with its bookies.
+//! The metadata stores of a cluster: one store, or up to three if the configuration store and BookKeeper's store are
+//! separate.
 
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -17,22 +18,22 @@ use thiserror::Error;
 use super::settings::Site;
 
 pub(super) struct Stores {
-    /// What the broker works on.
+    /// The store that the broker uses. It routes the paths that clusters share to the configuration store.
     pub(super) all: Arc<dyn MetadataStore>,
     configuration: Arc<dyn MetadataStore>,
-    /// Of ledgers and bookies.
+    /// The store for ledger metadata and bookie registrations.
     pub(super) bookkeeper: Arc<dyn MetadataStore>,
 }
 
-/// Why the broker cannot join.
+/// The reason why the broker cannot join its cluster.
 #[derive(Debug, Error)]
 pub(super) enum StoresError {
-    #[error("cannot use `{address}`")]
+    #[error("cannot connect to the metadata store `{address}`")]
     Connect { address: Address, source: ConnectError },
-    #[error("cannot tell whether the cluster is there")]
+    #[error("cannot check whether the cluster is initialized")]
     Broker(#[from] BrokerError),
     #[error(
-        "there is no cluster `{cluster}` in {address}{}. If clusterName and the address are right, set it up once: \
+        "there is no cluster `{cluster}` in {address}{}; if clusterName and the address are correct, initialize the cluster once: \
          hulse initialize-cluster-metadata --cluster {cluster} --metadata-store {metadata} --web-service-url http://HOST:8080 \
          --broker-service-url pulsar://HOST:6650",
         others(known)
@@ -55,7 +56,8 @@ impl Stores {
         };
         let mut open: Vec<(Address, Arc<dyn MetadataStore>)> = Vec::new();
         let own = keys.metadata_store_config_path.as_str();
-        // The store of the bookies has no such key of its own.
+        // BookKeeper's store has no key for a configuration file, so it uses that of the metadata store if both are of
+        // the same kind.
         let of_bookies = if discriminant(&site.bookkeeper.store) == discriminant(&site.metadata) { own } else { "" };
         for (address, file) in [
             (&site.metadata, own),
@@ -91,7 +93,7 @@ impl Stores {
         Err(StoresError::NoCluster { cluster: site.cluster.clone(), address, metadata, known })
     }
 
-    /// Ends the sessions: what is still registered is gone at once.
+    /// Closes the sessions, which removes the remaining ephemeral registrations immediately.
     pub(super) async fn close(&self) {
         self.all.close().await;
         self.configuration.close().await;
@@ -99,13 +101,13 @@ impl Stores {
     }
 }
 
-/// Two stores that look like one.
+/// Presents the local metadata store and the configuration store as one store, routing each request by its path.
 struct Split {
     local: Arc<dyn MetadataStore>,
     configuration: Arc<dyn MetadataStore>,
 }
 
-/// Roots of what several clusters may share.
+/// The root paths that belong in the configuration store, because several clusters may share them.
 const SHARED: [&str; 4] = ["/admin/clusters", "/admin/policies", "/admin/partitioned-topics", "/admin/resourcegroups"];
 
 impl Split {
@@ -150,7 +152,7 @@ impl MetadataStore for Split {
         self.of(prefix).watch(prefix)
     }
 
-    /// Ephemeral nodes are local ones.
+    /// Returns the session of the local store, which holds all ephemeral nodes.
     fn session(&self) -> SessionWatch {
         self.local.session()
     }

@@ -1,3 +1,6 @@
+//! Tests of the consistency checks between metadata store and log, on a simulated disk with restored and corrupted
+//! files.
+
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::mpsc;
@@ -17,18 +20,18 @@ const KEY: MasterKey = MasterKey([7; 20]);
 fn the_node_is_read_as_it_was_written() {
     let end = LogEnd { log: u64::MAX, segment: 3, sequence: 77 };
     assert_eq!(parse(format!("{} 3 77", u64::MAX).as_bytes()), Some(end));
-    // A later version may add more.
+    // A later version may append more fields.
     assert_eq!(parse(b"18446744073709551615 3 77 x"), Some(end));
     assert_eq!(parse(b"1 2"), None);
     assert_eq!(parse(b"a b c"), None);
 }
 
-/// Runs to its end on this thread.
+/// Runs a future to completion on this thread.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Both halves, as a server has them.
+/// A metadata store and a log, opened as a server opens them.
 struct Node {
     metadata: Arc<EmbeddedStore>,
     bookie: Arc<Bookie>,
@@ -36,7 +39,7 @@ struct Node {
 
 impl Node {
     fn start(disk: &SimDisk, accepted: Accepted) -> Result<Node, OpenError> {
-        // Small, so that there are several.
+        // The segments are small, so that the tests create several.
         let log = BookieConfig { segment_bytes: 256 << 10, ..BookieConfig::default() };
         let (metadata, bookie) = block_on(open(Arc::new(disk.clone()), Path::new("folder"), log, accepted))?;
         introduce(&metadata, &bookie);
@@ -53,7 +56,7 @@ impl Node {
         block_on(self.metadata.put(path, value.to_owned().into(), Expected::Any)).unwrap();
     }
 
-    /// On return the entry is durable.
+    /// Adds an entry and waits until it is durable.
     fn add(&self, ledger: LedgerId, entry: i64) -> Bytes {
         let header = EntryHeader { ledger, entry: EntryId(entry), last_add_confirmed: EntryId(entry - 1), length: 700 };
         let bytes = Bytes::from([&header.encode()[..], &[entry as u8; 700]].concat());
@@ -73,7 +76,7 @@ impl Node {
         bytes
     }
 
-    /// Knows ledgers, but not the log.
+    /// Returns a ledger client that has access to the ledger metadata but not to the log.
     fn catalogue(&self) -> Ledgers {
         Ledgers::new(self.metadata.clone(), Vec::new(), Default::default(), rand::rngs::StdRng::from_os_rng())
     }
@@ -101,7 +104,7 @@ impl AddSink for Done {
     }
 }
 
-/// Puts the files of `folder` back as they were.
+/// Replaces the files in `folder` with their versions from `older`.
 fn restore(disk: &SimDisk, folder: &str, older: &SimDisk) {
     for file in disk.files().into_keys().filter(|file| file.starts_with(folder)) {
         disk.remove(&file).unwrap();
@@ -128,7 +131,7 @@ fn every_change_of_one_half_is_missed_in_an_older_copy_of_it() {
     node.stop();
     let older = disk.after_kill(0);
 
-    // Nothing is begun anew in either: one node gets another value, one entry comes.
+    // Make the smallest possible changes: one node gets a new value, and one entry is added to an existing ledger.
     let node = Node::start(&disk, Accepted::default()).unwrap();
     node.put("/policy", "new");
     let killed = disk.after_kill(0);
@@ -142,7 +145,7 @@ fn every_change_of_one_half_is_missed_in_an_older_copy_of_it() {
         assert!(text.contains("--accept-metadata-loss"), "{text}");
         assert_eq!(refusal(&mixed), text, "and it is refused again");
 
-        // Accepted once and for all.
+        // The loss has to be accepted only once.
         Node::start(&mixed, Accepted { metadata: true, log: false }).unwrap().stop();
         let node = Node::start(&mixed, Accepted::default()).unwrap();
         assert_eq!(block_on(node.metadata.get("/policy")).unwrap().unwrap().value, "old");
@@ -186,7 +189,7 @@ fn a_node_whose_only_ledger_was_being_deleted_in_its_first_second_starts_again()
     let new = disk.after_kill(0);
     let ledger = node.make_ledger();
     node.add(ledger, 0);
-    // First the metadata go; the log is not told any more.
+    // The metadata is deleted first, and the node is killed before the log learns of the deletion.
     block_on(node.catalogue().delete(ledger)).unwrap();
     assert_eq!(node.bookie.ledgers(), [ledger]);
     let killed = disk.after_kill(0);
@@ -227,7 +230,7 @@ fn the_newest_change_of_the_metadata_is_missed_when_it_is_damaged() {
     let at = content.windows(22).rposition(|window| window == b"a policy like no other").unwrap();
     file.write_all_at(b"A", at as u64).unwrap();
     let text = refusal(&killed);
-    assert!(text.contains("lacks the last 1 of its commits") && text.contains("its newest part is damaged"), "{text}");
+    assert!(text.contains("lacks the last 1 of its commits") && text.contains("its end is corrupt"), "{text}");
 }
 
 #[test]
@@ -255,7 +258,7 @@ fn an_idle_node_writes_nothing_and_a_busy_one_notes_how_far_it_is() {
     });
 }
 
-/// Lines of the log on this thread.
+/// Captures the log output of this thread.
 #[derive(Clone, Default)]
 struct Lines(Arc<Mutex<Vec<u8>>>);
 
@@ -268,16 +271,18 @@ impl Write for Lines {
     }
 }
 
-/// What one life acknowledged.
+/// The metadata nodes and entries that one run of the node acknowledged.
 struct Promises {
     nodes: BTreeMap<String, String>,
     entries: Vec<(LedgerId, i64, Bytes)>,
 }
 
 impl Promises {
-    /// What became of a folder in which something is damaged. Panics if anything is wrong, or missing without a word.
+    /// Opens a corrupted data directory and returns the outcome. Panics if wrong data is served, or if data is missing
+    /// without a warning or error.
     fn check(&self, disk: &SimDisk) -> &'static str {
-        // While there is only one subscriber, a thread without any that comes to a line first switches it off for all.
+        // While `tracing` has only one subscriber, a thread without a subscriber that reaches a call site first
+        // disables it for all threads.
         let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
         let lines = Lines::default();
         let writer = lines.clone();
@@ -300,8 +305,8 @@ impl Promises {
         for (ledger, entry, expected) in &self.entries {
             match node.bookie.read(*ledger, EntryId(*entry)) {
                 Ok(found) => assert_eq!(found, *expected, "{ledger}:{entry}"),
-                Err(BookieError::Damaged { .. } | BookieError::UnknownLedgerState { .. }) => fate = "damage is told",
-                Err(error) => assert!(is_reported, "{ledger}:{entry} is missing, and nobody said a word: {error}"),
+                Err(BookieError::Damaged { .. } | BookieError::UnknownLedgerState { .. }) => fate = "corruption is reported",
+                Err(error) => assert!(is_reported, "{ledger}:{entry} is missing, and no warning was logged: {error}"),
             }
         }
         fate

@@ -1,5 +1,5 @@
-//! The switches of the original's `pulsar standalone`, so that its command lines work: those that choose what is so here anyway are
-//! taken, those that ask for what cannot be had are refused with the way to it.
+//! The options of `pulsar standalone`, so that existing command lines keep working. Options that match what Hulse does
+//! anyway are accepted; unsupported ones are rejected with the alternative to use.
 
 use std::path::PathBuf;
 
@@ -9,13 +9,13 @@ use tracing::warn;
 
 #[derive(Debug, Args)]
 pub(super) struct Switches {
-    /// Host that clients are told, as the key advertisedAddress
+    /// Host that is advertised to clients; the same as the key advertisedAddress
     #[arg(short, long, value_name = "HOST")]
     advertised_address: Option<String>,
-    /// There is no functions worker yet, so that this says nothing (-nfw)
+    /// Has no effect: Hulse has no functions worker (-nfw)
     #[arg(long, hide = true)]
     no_functions_worker: bool,
-    /// There is no table service, so that this says nothing (-nss)
+    /// Has no effect: Hulse has no table service (-nss)
     #[arg(long, hide = true)]
     no_stream_storage: bool,
     #[arg(long, hide = true, value_name = "PORT")]
@@ -38,12 +38,12 @@ pub(super) struct Switches {
     zookeeper_dir: Option<PathBuf>,
     #[arg(long, hide = true, value_name = "DIR")]
     bookkeeper_dir: Option<PathBuf>,
-    /// (-fwc)
+    /// Not supported: Hulse has no functions worker (-fwc)
     #[arg(long, hide = true, value_name = "FILE")]
     functions_worker_conf: Option<PathBuf>,
 }
 
-/// A switch that cannot be had.
+/// An option of `pulsar standalone` that Hulse does not support, with the alternative to use.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("cannot start with {switch}: {instead}")]
 pub(super) struct NotHere {
@@ -51,8 +51,8 @@ pub(super) struct NotHere {
     instead: &'static str,
 }
 
-const ONE_FOLDER: &str = "everything durable lies in one folder, which --data-dir names";
-const CLUSTER: &str = "a broker over metadata and bookies of its own cluster is `hulse broker`";
+const ONE_FOLDER: &str = "all persistent data is stored in one directory; set it with --data-dir";
+const CLUSTER: &str = "to run a broker with an external metadata store and bookies, use `hulse broker`";
 
 impl Switches {
     pub(super) fn check(&self) -> Result<(), NotHere> {
@@ -60,9 +60,9 @@ impl Switches {
             (
                 self.num_bookies.is_some_and(|count| count != 1),
                 "--num-bookies",
-                "this node has one; others are `hulse bookie`",
+                "a standalone server has exactly one bookie; for more, use `hulse bookie`",
             ),
-            (self.no_broker, "--no-broker", "a bookie without a broker is `hulse bookie`"),
+            (self.no_broker, "--no-broker", "to run a bookie without a broker, use `hulse bookie`"),
             (self.only_broker, "--only-broker", CLUSTER),
             (self.metadata_url.is_some(), "--metadata-url", CLUSTER),
             (self.metadata_dir.is_some(), "--metadata-dir", ONE_FOLDER),
@@ -71,19 +71,19 @@ impl Switches {
             (
                 self.functions_worker_conf.is_some() && !self.no_functions_worker,
                 "--functions-worker-conf",
-                "there is no functions worker yet; add --no-functions-worker to do without",
+                "Hulse has no functions worker; add --no-functions-worker to run without it",
             ),
         ];
         let first = refused.into_iter().find(|(is_asked_for, ..)| *is_asked_for);
         first.map_or(Ok(()), |(_, switch, instead)| Err(NotHere { switch, instead }))
     }
 
-    /// What they say as configuration keys.
+    /// Returns the `KEY=VALUE` setting that the options stand for, if any.
     pub(super) fn settings(&self) -> Option<String> {
         self.advertised_address.as_ref().map(|host| format!("advertisedAddress={host}"))
     }
 
-    /// To be called when logging has started.
+    /// Logs a warning for each port option, since none of these ports is opened. Call it after logging has started.
     pub(super) fn tell_without_effect(&self) {
         let ports = [
             (self.bookkeeper_port, "--bookkeeper-port"),
@@ -91,7 +91,7 @@ impl Switches {
             (self.stream_storage_port, "--stream-storage-port"),
         ];
         for (port, switch) in ports.into_iter().filter_map(|(port, switch)| Some((port?, switch))) {
-            warn!(switch, port, "nothing listens there: bookie and metadata are reached inside this process only");
+            warn!(switch, port, "this port option has no effect: the bookie and the metadata store are only reachable inside this process");
         }
     }
 }
@@ -102,7 +102,7 @@ mod tests {
 
     use super::super::Args;
 
-    /// Command lines as they follow `pulsar standalone`, and what stops them.
+    /// Checks command lines of `pulsar standalone`, each with the option that is rejected, if any.
     #[test]
     fn command_lines_of_the_original() {
         let check = |line: &str, expected: Option<&str>| {

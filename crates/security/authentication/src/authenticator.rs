@@ -1,4 +1,4 @@
-//! The ways that are switched on, and which of them is asked.
+//! The enabled authentication providers, and the choice of the provider for a client's credentials.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,30 +14,30 @@ use crate::proxies::{OwnName, ProxySettings};
 use crate::token::{TokenSettings, Tokens};
 use crate::{BadSettings, Identity, MAX_CREDENTIALS, Presented, Refused, certificate};
 
-/// Which ways there are, and what they need to know.
+/// The enabled providers and their settings.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// `authenticationProviders`: class names of the original.
+    /// `authenticationProviders`: Pulsar's class names.
     pub providers: Vec<String>,
-    /// `anonymousUserRole`: of those who show no credentials.
+    /// `anonymousUserRole`: the role of clients that present no credentials.
     pub anonymous: Option<String>,
     pub token: TokenSettings,
-    /// `basicAuthConf`: the list of users, or where it is.
+    /// `basicAuthConf`: the password file's location, or its content.
     pub basic: String,
     pub open_id: OpenIdSettings,
     pub proxies: ProxySettings,
 }
 
-/// Decides who somebody is. Cheap to clone.
+/// Authenticates clients with the enabled providers. Cheap to clone.
 #[derive(Clone)]
 pub struct Authenticator {
     inner: Arc<Inner>,
 }
 
-/// How often a provider has had the last word, since the start.
+/// The number of authentication attempts that one provider has decided since startup.
 #[derive(Clone, Copy, Debug)]
 pub struct Verdicts {
-    /// The original's class, without its package.
+    /// Pulsar's class name of the provider, without its package.
     pub provider: &'static str,
     pub method: &'static str,
     pub accepted: u64,
@@ -52,13 +52,13 @@ struct Counts {
 
 struct Inner {
     providers: Vec<Provider>,
-    /// By class and method of those.
+    /// The counters of the providers, by class name and method.
     counts: BTreeMap<(&'static str, &'static str), Counts>,
     anonymous: Option<Identity>,
     proxies: ProxySettings,
 }
 
-/// A way to prove who one is.
+/// An authentication provider.
 enum Provider {
     Token(Tokens),
     Basic(Passwords),
@@ -69,7 +69,7 @@ enum Provider {
 const PACKAGE: &str = "org.apache.pulsar.broker.authentication.";
 
 impl Provider {
-    /// `class`: as the original names it.
+    /// Creates the provider that Pulsar's class name `class` stands for.
     fn new(class: &str, settings: &Settings) -> Result<Self, BadSettings> {
         let unsupported = |why| BadSettings::Provider(class.to_owned(), why);
         match class.strip_prefix(PACKAGE) {
@@ -80,7 +80,7 @@ impl Provider {
             Some("AuthenticationProviderSasl") => Err(unsupported("Kerberos (SASL) is not supported")),
             Some("AuthenticationProviderAthenz") => Err(unsupported("Athenz is not supported")),
             _ => Err(unsupported(
-                "there is no such provider here; those of Pulsar for tokens, basic authentication, TLS and OpenID Connect are supported, by their class names",
+                "unknown provider; expected the class name of Pulsar's provider for tokens (JWT), basic authentication, TLS or OpenID Connect",
             )),
         }
     }
@@ -117,10 +117,11 @@ impl Provider {
 }
 
 impl Authenticator {
-    /// Reads keys and lists of users.
+    /// Creates the providers, reading their keys and password files.
     ///
     /// # Errors
-    /// With these settings nobody could prove who he is, or not as they say: the process must not start.
+    /// No client could authenticate with these settings, or they cannot be applied as written. The process must not
+    /// start.
     pub fn new(settings: &Settings) -> Result<Self, BadSettings> {
         let classes = settings.providers.iter().map(|class| class.trim()).filter(|class| !class.is_empty());
         let providers = classes.map(|class| Provider::new(class, settings)).collect::<Result<Vec<_>, _>>()?;
@@ -129,7 +130,7 @@ impl Authenticator {
             return Err(BadSettings::NoProvider);
         }
         let methods: Vec<&str> = providers.iter().map(Provider::method).collect();
-        info!(?methods, anonymous, "clients have to authenticate");
+        info!(?methods, anonymous, "authentication is enabled");
         Ok(Self {
             inner: Arc::new(Inner {
                 counts: providers.iter().map(|one| ((one.class(), one.method()), Counts::default())).collect(),
@@ -140,33 +141,34 @@ impl Authenticator {
         })
     }
 
-    /// Who somebody without credentials is.
+    /// Returns the identity of clients without credentials, or `None` if they are rejected.
     pub fn anonymous(&self) -> Option<&Identity> {
         self.inner.anonymous.as_ref()
     }
 
-    /// Whether `role` may ask for whom it says to ask.
+    /// Checks that a client with `role` may act on behalf of the original principal `original`.
     ///
     /// # Errors
-    /// Only proxies may name somebody else, and they have to.
+    /// Only proxies may name another principal, and they must name one.
     pub fn check_original(&self, role: &str, original: Option<&str>, own_name: OwnName) -> Result<(), Refused> {
         self.inner.proxies.check(role, original, own_name)
     }
 
-    /// `authenticateOriginalAuthData`: those for whom a proxy asks have to prove themselves, too.
+    /// Returns `authenticateOriginalAuthData`: whether the clients behind a proxy must be authenticated too.
     pub fn original_proves_itself(&self) -> bool {
         self.inner.proxies.original_proves_itself
     }
 
-    /// Whether only a proxy may call itself one, and this one is none.
+    /// Returns whether proxy roles are enforced and `role` is not one of them.
     pub fn is_no_proxy(&self, role: &str) -> bool {
         self.inner.proxies.are_checked && !self.inner.proxies.is_proxy(role)
     }
 
-    /// Who presents this. With a method that nobody knows, among them none at all, he is anonymous, if that is allowed.
+    /// Authenticates a client. If no provider handles its method, or it names none, the client gets the anonymous role
+    /// if there is one.
     ///
     /// # Errors
-    /// The credentials prove nothing, or not in a way that is switched on.
+    /// The credentials are invalid, or their method is not enabled.
     pub async fn authenticate(&self, presented: Presented<'_>) -> Result<Identity, Refused> {
         match &self.inner.anonymous {
             Some(anonymous) if !self.knows(presented.method) => Ok(anonymous.clone()),
@@ -174,10 +176,10 @@ impl Authenticator {
         }
     }
 
-    /// The same for those who are never anonymous.
+    /// Like [`Self::authenticate`], but never falls back to the anonymous role.
     ///
     /// # Errors
-    /// As [`Self::authenticate`].
+    /// The credentials are invalid, or their method is not enabled.
     pub async fn prove(&self, presented: Presented<'_>) -> Result<Identity, Refused> {
         if presented.data.len() > MAX_CREDENTIALS {
             return Err(Refused::new(format!("credentials of {} bytes are too long", presented.data.len())));
@@ -201,6 +203,7 @@ impl Authenticator {
         Err(reason)
     }
 
+    /// Returns the counters of each provider. If several providers reject an attempt, only the last one counts it.
     pub fn verdicts(&self) -> impl Iterator<Item = Verdicts> {
         self.inner.counts.iter().map(|(&(provider, method), counts)| Verdicts {
             provider,
@@ -221,7 +224,7 @@ impl fmt::Debug for Authenticator {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell reads the clock for those who check times")]
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock for the providers that check expiry")]
 pub(crate) fn now() -> SystemTime {
     SystemTime::now()
 }
@@ -230,7 +233,7 @@ pub(crate) fn now() -> SystemTime {
 mod tests {
     use super::*;
 
-    /// `secret` is the password of `user`; the secret key is 32 times `k`.
+    /// The password of `user` is `secret`, and the secret key is `k` repeated 32 times.
     fn settings(providers: &[&str], anonymous: &str) -> Settings {
         Settings {
             providers: providers.iter().map(|name| format!("{PACKAGE}AuthenticationProvider{name}")).collect(),
@@ -273,8 +276,8 @@ mod tests {
         for (class, expected) in [
             ("org.apache.pulsar.broker.authentication.AuthenticationProviderSasl", "Kerberos (SASL) is not supported"),
             ("org.apache.pulsar.broker.authentication.AuthenticationProviderAthenz", "Athenz is not supported"),
-            ("com.example.Mine", "there is no such provider here"),
-            ("AuthenticationProviderToken", "there is no such provider here"),
+            ("com.example.Mine", "unknown provider; expected"),
+            ("AuthenticationProviderToken", "unknown provider; expected"),
         ] {
             let settings = Settings { providers: vec![class.to_owned()], ..settings(&[], "guest") };
             let error = Authenticator::new(&settings).err().unwrap().to_string();

@@ -1,15 +1,16 @@
-//! The name in a client's certificate.
+//! mTLS authentication: extracts the role from a client's certificate.
 
 use tls::der::{Der, OBJECT_ID, SEQUENCE, SET};
 
 const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
 
-/// The common name of the subject: the last one, which is the first in the order in which names are written.
+/// Returns the common name (CN) of the certificate's subject. If there are several, it is the last in the encoding,
+/// which is the first in the usual text form of the name.
 ///
-/// The certificate is one that TLS has verified; of anything else nothing is believed, because its signature is not looked at.
+/// The certificate must have been verified by TLS, because this function does not check its signature.
 pub(crate) fn common_name(certificate: &[u8]) -> Option<String> {
     let mut body = Der(certificate).expect(SEQUENCE)?.expect(SEQUENCE)?;
-    // The version may be left out. Then come serial number, algorithm, issuer, validity, subject.
+    // The version is optional. It is followed by serial number, algorithm, issuer, validity and subject.
     let (tag, _) = body.element()?;
     for _ in 0..if tag == 0xa0 { 4 } else { 3 } {
         body.element()?;
@@ -29,7 +30,7 @@ pub(crate) fn common_name(certificate: &[u8]) -> Option<String> {
 
 fn text(kind: u8, value: &[u8]) -> Option<String> {
     match kind {
-        // UTF8String, PrintableString, TeletexString (of which only what is ASCII is clear), IA5String.
+        // UTF8String, PrintableString, TeletexString (only its ASCII subset is unambiguous), IA5String.
         0x0c | 0x13 | 0x14 | 0x16 => String::from_utf8(value.to_vec()).ok(),
         // BMPString
         0x1e => {

@@ -1,12 +1,20 @@
-//! Who somebody is: what a client presents becomes a role, or is refused.
+//! Authentication: turns the credentials that a client presents into a role, or rejects them.
 //!
-//! Both doors ask the same [`Authenticator`], with what came over the wire ([`Presented`]), and are told an [`Identity`].
+//! The Pulsar listener and the HTTP listener call the same [`Authenticator`] with the credentials from the wire
+//! ([`Presented`]) and get an [`Identity`]. The providers are configured by Pulsar's class names: JWT, basic
+//! authentication, mTLS and OpenID Connect. This crate must not depend on policies, permissions, protocol frames or the
+//! HTTP server.
 //!
-//! Lives here: the ways to prove who one is, by the names that the original's classes have, how their keys are read, and how
-//! tokens are made. Must never know: policies and rights, frames of protocols, HTTP.
+//! Read [`Authenticator`] first, then `token`, which most clients use, and `passwords`. The tests are tables next to
+//! each provider, with tokens and hashes that Pulsar's own libraries produced (`token/original.tsv`).
 //!
-//! Read first: [`Authenticator`], then `token` (most clients) and `passwords`. Tests: tables beside each way, with what the
-//! original's own library has signed and hashed.
+//! # Where to change what
+//!
+//! - Which providers exist and which one is asked: `authenticator`.
+//! - One provider: `token`, `passwords`, `certificate` or `open_id`.
+//! - How keys and password files are located and parsed: `source`, `keys` and `hashes`.
+//! - The rules for proxies that act on behalf of clients: `proxies`.
+//! - The keys and tokens that `hulse tokens` creates: [`signing`].
 
 mod authenticator;
 mod certificate;
@@ -28,26 +36,27 @@ pub use proxies::{OwnName, ProxySettings};
 pub use source::BadSource;
 pub use token::TokenSettings;
 
-/// More bytes than any credentials have that somebody uses.
+/// The maximum size of credentials in bytes, well above that of any real ones.
 const MAX_CREDENTIALS: usize = 64 * 1024;
 
-/// What a client shows to prove who it is.
+/// The credentials that a client presents.
 #[derive(Clone, Copy)]
 pub struct Presented<'a> {
-    /// The way that the client has chosen: `token`, `basic`, `tls`; empty or `none` without credentials.
+    /// The authentication method that the client chose: `token`, `basic` or `tls`. Empty or `none` if it has no
+    /// credentials.
     pub method: &'a str,
-    /// The credentials as they come in `CONNECT`: a token without `Bearer`, `user:password`.
+    /// The credentials as they are sent in `CONNECT`: a token without `Bearer`, or `user:password`.
     pub data: &'a [u8],
-    /// DER of the client's certificate, which TLS has verified.
+    /// The client's certificate in DER, already verified by TLS.
     pub certificate: Option<&'a [u8]>,
 }
 
-/// Who somebody has proved to be.
+/// An authenticated principal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Never empty.
+    /// The client's role, which is never empty.
     pub role: Arc<str>,
-    /// From then on the credentials prove nothing.
+    /// The time at which the credentials expire, if they do.
     pub expires: Option<SystemTime>,
 }
 
@@ -57,7 +66,8 @@ impl Identity {
     }
 }
 
-/// Why somebody is refused: for the server's log, never for the answer. Holds nothing of the credentials.
+/// The reason why authentication failed. It is for the server's log and must never be sent to the client. It contains
+/// no part of the credentials.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Refused(String);
@@ -67,16 +77,16 @@ impl Refused {
         Self(reason.into())
     }
 
-    /// Somebody has shown nothing at all.
+    /// Creates the error for a client that presented no credentials.
     pub fn no_credentials() -> Self {
         Self::new("there are no credentials")
     }
 }
 
-/// Settings with which nobody could prove anything. Its text is for whoever starts the process.
+/// Invalid authentication settings. The message is meant for the operator who starts the process.
 #[derive(Debug, thiserror::Error)]
 pub enum BadSettings {
-    #[error("authentication is on, but no way to prove who one is: set authenticationProviders, or anonymousUserRole")]
+    #[error("authentication is enabled, but no provider is configured: set authenticationProviders, or anonymousUserRole")]
     NoProvider,
     #[error("authenticationProviders names {0}: {1}")]
     Provider(String, &'static str),
