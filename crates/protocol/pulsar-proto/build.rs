@@ -1,5 +1,5 @@
-//! Compiles `proto/PulsarApi.proto` (no `protoc` needed) into the types of `pulsar_proto::proto`, and into a table of the
-//! fields that are required, because the generated code reads a missing one as zero.
+//! Compiles `proto/PulsarApi.proto` (no `protoc` needed) into the types of `pulsar_proto::proto`. It also generates a
+//! table of required fields, because the generated decoder reads a missing field as zero.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out_dir.join("required.rs"), required_fields(&descriptors))?;
     let mut config = prost_build::Config::new();
     config.bytes(["."]);
-    // A command is moved through queues: the rare, big ones live behind a pointer so that SEND and FLOW stay small.
+    // Commands are moved through queues, so the large, rare ones are boxed to keep the enum small for SEND and FLOW.
     for field in BOXED {
         config.boxed(field);
     }
@@ -43,7 +43,7 @@ const BOXED: [&str; 18] = [
     ".pulsar.proto.BaseCommand.command.get_topics_of_namespace",
 ];
 
-/// A `MessageShape` for every message of the file that anything below `BaseCommand` can hold.
+/// Generates the source of the `SHAPES` table, with one `MessageShape` for each message of the file.
 fn required_fields(set: &FileDescriptorSet) -> String {
     let messages: Vec<&DescriptorProto> = set.file.iter().flat_map(|file| &file.message_type).collect();
     let mut table = String::from("static SHAPES: &[MessageShape] = &[\n");

@@ -1,19 +1,19 @@
-//! Where a cluster is found.
+//! The service URL of a cluster.
 
 use std::fmt;
 use std::str::FromStr;
 
 use thiserror::Error;
 
-/// `pulsar://HOST:PORT[,HOST:PORT…]`: any of these brokers knows the way to every topic. Without a port: 6650. With `pulsar+ssl://` they
-/// are spoken to over TLS, without a port at 6651.
+/// A service URL of the form `pulsar://HOST:PORT[,HOST:PORT…]`. Any of the listed brokers can look up any topic. The
+/// default port is 6650; `pulsar+ssl://` selects TLS and the default port 6651.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceUrl {
     is_tls: bool,
     hosts: Vec<String>,
 }
 
-/// Why text is not a service URL of this client.
+/// An error from parsing a service URL.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum UrlError {
     #[error("cannot parse service URL `{text}`: expected pulsar://HOST:PORT[,HOST:PORT…], or pulsar+ssl:// for TLS")]
@@ -25,12 +25,12 @@ pub enum UrlError {
 }
 
 impl ServiceUrl {
-    /// `host:port` of each broker; at least one.
+    /// Returns `host:port` of each broker. The list is never empty.
     pub fn hosts(&self) -> &[String] {
         &self.hosts
     }
 
-    /// Whether nothing is said in clear.
+    /// Returns whether connections use TLS.
     pub fn is_tls(&self) -> bool {
         self.is_tls
     }
@@ -61,7 +61,7 @@ impl fmt::Display for ServiceUrl {
     }
 }
 
-/// With the default port where there is none. IPv6 addresses stand in brackets.
+/// Normalizes `text` to `host:port`, adding the default port if needed. IPv6 addresses must be in brackets.
 fn host(text: &str, default_port: u16) -> Option<String> {
     let name_len = match text.starts_with('[') {
         true => text.find(']')? + 1,

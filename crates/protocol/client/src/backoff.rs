@@ -1,12 +1,12 @@
-//! How long to wait before trying again.
+//! Exponential backoff for retries and reconnections.
 
 use std::time::Duration;
 
 use rand::Rng;
 use tokio::time::Instant;
 
-/// Doubles from `first` to `longest`, each time shortened by up to a tenth, so that a thousand clients of a broker that
-/// came back do not come at once.
+/// A delay that doubles from `first` to `longest`. Each delay is shortened by up to 10% of random jitter, so that the
+/// clients of a restarted broker do not all reconnect at once.
 #[derive(Debug, Clone)]
 pub(crate) struct Backoff {
     first: Duration,
@@ -25,22 +25,23 @@ impl Backoff {
         wait.mul_f64(1.0 - random.random::<f64>() / 10.0)
     }
 
-    /// It worked.
+    /// Returns to the first delay, after a success.
     pub(crate) fn reset(&mut self) {
         self.next = self.first;
     }
 }
 
-/// When something that was lost is opened again.
+/// Decides when a disconnected producer or consumer is reopened.
 #[derive(Debug)]
 pub(crate) struct Reopening {
     backoff: Backoff,
-    /// Of the last success, until it is known to be lost.
+    /// The time of the last successful open. It is cleared once the disconnection has been noticed.
     up_since: Option<Instant>,
     at: Instant,
 }
 
-/// What has been up for less was not really up: opening at once again would only spin.
+/// The minimum uptime after which a disconnection resets the backoff. Reopening at once after a shorter time would
+/// cause a busy loop.
 const STABLE: Duration = Duration::from_secs(3);
 
 impl Reopening {
@@ -48,7 +49,8 @@ impl Reopening {
         Reopening { backoff, up_since: Some(opened_at), at: opened_at }
     }
 
-    /// It is not up: when to try. The same until [`failed`](Self::failed) or [`opened`](Self::opened) is called.
+    /// Returns the time of the next attempt; call it only while disconnected. The result stays the same until
+    /// [`failed`](Self::failed) or [`opened`](Self::opened) is called.
     pub(crate) fn at(&mut self, now: Instant, random: &mut impl Rng) -> Instant {
         match self.up_since.take() {
             None => {}
@@ -61,7 +63,8 @@ impl Reopening {
         self.at
     }
 
-    /// It was closed in order to be opened again: however short it was up, that is tried at once.
+    /// Makes the next attempt immediate regardless of uptime. Use it when the broker closed the producer so that it
+    /// reconnects.
     pub(crate) fn hurry(&mut self) {
         self.up_since = None;
     }
@@ -111,7 +114,7 @@ mod tests {
         let second = reopening.at(lost + ms(1), &mut random);
         assert!(second > lost + ms(80) && second <= lost + ms(100));
         reopening.opened(second);
-        // Lost again after a moment: the wait goes on growing.
+        // After a disconnection shortly after opening, the delay keeps growing.
         assert!(reopening.at(second + ms(5), &mut random) > second + ms(180));
     }
 }

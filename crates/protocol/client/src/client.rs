@@ -1,4 +1,4 @@
-//! The client: settings, shared connections, ids.
+//! The [`Client`] handle: options, the connection pool, and id allocation for producers and consumers.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -21,21 +21,21 @@ use crate::producer::{Producer, ProducerOptions};
 use crate::reader::{Reader, ReaderOptions, StartPosition};
 use crate::time::now;
 
-/// How a client behaves towards brokers.
+/// Connection, timeout and security settings of a [`Client`].
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
-    /// TCP connection and handshake together.
+    /// The timeout for the TCP connection and the handshake together.
     pub connect_timeout: Duration,
-    /// A request without an answer fails after this; opening a topic is tried again for as long while a server starts.
+    /// The timeout of a request. It also limits how long opening a topic is retried while a server is starting.
     pub operation_timeout: Duration,
-    /// Connections to each broker; producers and consumers are spread over them. At least 1.
+    /// The number of connections to each broker, at least 1. Producers and consumers are distributed over them.
     pub connections_per_broker: usize,
-    /// The longest wait between two tries to come back.
+    /// The maximum delay between two reconnection attempts.
     pub longest_backoff: Duration,
-    /// Whom the client believes, for `pulsar+ssl://` addresses, which are refused without it.
+    /// The TLS configuration, including trusted certificates. Without it, `pulsar+ssl://` addresses are rejected.
     pub tls: Option<ClientTls>,
     pub credentials: Credentials,
-    /// Which of the addresses that brokers advertise is asked for; `None`: the first.
+    /// The name of the advertised listener to request in lookups, or `None` for the broker's first one.
     pub listener: Option<String>,
 }
 
@@ -53,7 +53,8 @@ impl Default for ClientOptions {
     }
 }
 
-/// The way to a cluster. Cheap to clone; all clones share connections. Lives within a tokio runtime.
+/// A handle to a Pulsar cluster. It is cheap to clone, and all clones share their connections. It must be used within a
+/// tokio runtime.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -74,13 +75,14 @@ struct Slots {
     by_target: FxHashMap<(Target, usize), Arc<Slot>>,
 }
 
-/// Who holds it may connect; the others wait and then share. Nothing else is guarded by it.
+/// One pooled connection. The task that holds the lock connects, while the others wait and then share the connection.
+/// The lock guards nothing else.
 type Slot = tokio::sync::Mutex<Option<Connection>>;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 
 impl Client {
-    /// Nothing is connected before something is opened.
+    /// Creates a client. It does not connect until a producer, consumer or reader is opened.
     pub fn new(url: ServiceUrl, options: ClientOptions) -> Self {
         Client {
             inner: Arc::new(Inner {
@@ -94,10 +96,10 @@ impl Client {
         }
     }
 
-    /// Opens a producer on every partition of `topic`.
+    /// Opens a producer on every partition of `topic`. The call is retried while the server is still starting.
     ///
     /// # Errors
-    /// [`OpenError`]: the name, the connection, or what the server says against it. A server that is starting is waited for.
+    /// [`OpenError`] if the name is invalid, the connection fails or the server rejects the producer.
     pub async fn producer(&self, topic: &str, options: ProducerOptions) -> Result<Producer, OpenError> {
         Producer::open(self, topic, options).await
     }
@@ -105,7 +107,7 @@ impl Client {
     /// Subscribes to every partition of all `topics`.
     ///
     /// # Errors
-    /// [`OpenError`]; then none of them is subscribed to.
+    /// [`OpenError`] if any subscription fails. The consumers that were already opened are closed again.
     pub async fn subscribe(
         &self,
         topics: &[String],
@@ -115,18 +117,19 @@ impl Client {
         Consumer::open(self, topics, subscription, options, None).await
     }
 
-    /// Opens a reader: a position of its own that the server forgets with it.
+    /// Opens a reader, which uses a non-durable subscription that the server discards when the reader disconnects.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// [`OpenError`] if the name is invalid, the connection fails or the server rejects the reader.
     pub async fn reader(&self, topic: &str, from: StartPosition, options: ReaderOptions) -> Result<Reader, OpenError> {
         Reader::open(self, topic, from, options).await
     }
 
-    /// The persistent topics of a namespace, without those of the system; partitioned ones by their one name.
+    /// Lists the persistent topics of a namespace, excluding system topics. A partitioned topic is listed once, without
+    /// a partition suffix.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// [`OpenError`] if the request fails or returns an invalid topic name.
     pub async fn topics_of(&self, namespace: &str) -> Result<Vec<String>, OpenError> {
         let found = self.retry("list the topics of", namespace, || self.topics(namespace)).await?;
         let mut topics = found
@@ -138,7 +141,8 @@ impl Client {
         Ok(topics)
     }
 
-    /// Closes all connections. What is open fails; close producers and consumers first to keep what they hold.
+    /// Closes all connections, which fails all open producers and consumers. Close those first so that their pending
+    /// messages and acknowledgements are sent.
     pub async fn close(&self) {
         let slots = {
             let mut slots = self.inner.slots.lock();
@@ -152,7 +156,7 @@ impl Client {
         }
     }
 
-    /// Ids of producers and consumers; unique, and so is each of their names for itself.
+    /// Allocates an id for a producer or consumer. Ids are unique within this client.
     pub(crate) fn new_id(&self) -> u64 {
         self.inner.next_id.fetch_add(1, Ordering::Relaxed)
     }
@@ -169,7 +173,7 @@ impl Client {
         self.inner.options.listener.as_deref()
     }
 
-    /// A connection to any of the brokers of the service URL.
+    /// Returns a connection to any reachable broker of the service URL.
     pub(crate) async fn any_broker(&self) -> Result<(Target, Connection), ConnectError> {
         let hosts = self.inner.url.hosts();
         let first = self.inner.next_host.load(Ordering::Relaxed);
@@ -187,18 +191,18 @@ impl Client {
         Err(failed)
     }
 
-    /// For questions, which need no connection of their own: the first one to a broker.
+    /// Returns the first pooled connection to `target`. Lookups use it because they need no connection of their own.
     pub(crate) async fn lookup_connection(&self, target: &Target) -> Result<Connection, ConnectError> {
         self.connection_at(target, 0).await
     }
 
-    /// For producers and consumers: one of the connections to a broker, in turn.
+    /// Returns a connection to `target` for a producer or consumer, chosen round-robin from the pool.
     pub(crate) async fn connection(&self, target: &Target) -> Result<Connection, ConnectError> {
         let turn = self.inner.next_connection.fetch_add(1, Ordering::Relaxed);
         self.connection_at(target, turn % self.inner.options.connections_per_broker.max(1)).await
     }
 
-    /// Opened if it is not there yet.
+    /// Returns pooled connection number `index` to `target`, opening it if it is absent or lost.
     async fn connection_at(&self, target: &Target, index: usize) -> Result<Connection, ConnectError> {
         let options = &self.inner.options;
         let slot = {
@@ -226,8 +230,8 @@ impl Client {
         Ok(connection)
     }
 
-    /// For what is opened the first time: tried again while the server says that it is not ready, until the operation
-    /// timeout.
+    /// Runs `attempt` and retries it while the server reports that it is not ready, up to the operation timeout. Used
+    /// when a producer or consumer is first opened.
     pub(crate) async fn retry<T, F>(
         &self,
         doing: &'static str,
@@ -252,7 +256,7 @@ impl Client {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "jitter and names of the shells")]
+#[expect(clippy::disallowed_methods, reason = "drivers need randomness for backoff jitter and generated names")]
 pub(crate) fn random() -> impl rand::Rng {
     rand::rng()
 }

@@ -1,4 +1,5 @@
-//! `client.conf`: where a cluster is and how one gets in, as the original's tools keep it.
+//! Reads `client.conf`, the file in which Pulsar's command-line tools keep a cluster's address, TLS and authentication
+//! settings.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,55 +12,55 @@ use crate::address::ServiceUrl;
 use crate::client::ClientOptions;
 use crate::credentials::{Credentials, PluginError};
 
-/// The values of a file, and what a command line has put over them. Its text shows the keys, not the values.
+/// The values of a `client.conf` file, with command-line overrides applied. Its `Debug` output shows only the keys, not
+/// the values.
 #[derive(Clone, Default)]
 pub struct ClientConf {
     values: BTreeMap<String, String>,
 }
 
-/// Why a cluster cannot be reached with these settings.
+/// An error in the client configuration.
 #[derive(Debug, Error)]
 pub enum ConfError {
     #[error("cannot read {}", path.display())]
     File { path: PathBuf, source: std::io::Error },
     #[error("cannot parse line {line} of {}: expected KEY=VALUE", path.display())]
     Line { path: PathBuf, line: usize },
-    #[error("there is no context `{name}` (known: {known}): write its client.conf to {}", path.display())]
+    #[error("context `{name}` does not exist (known: {known}): write its client.conf to {}", path.display())]
     Context { name: String, path: PathBuf, known: String },
-    #[error("a file and a context are named: leave one of them out")]
+    #[error("both a configuration file and a context are given: specify only one of them")]
     Both,
-    /// A key that protects and that nothing here acts on.
+    /// A security-relevant key is set that this client does not implement.
     #[error("{key} is not supported: {way_out}")]
     Absent { key: &'static str, way_out: &'static str },
     #[error("{key}={value} is not allowed: expected {expected}")]
     Value { key: &'static str, value: String, expected: &'static str },
     #[error(
-        "{} is not set: a certificate is shown with its key",
+        "{} is not set: a TLS client certificate and its private key must be set together",
         if *has_certificate { "tlsKeyFilePath" } else { "tlsCertificateFilePath" }
     )]
     Half { has_certificate: bool },
-    #[error("a certificate cannot be shown to {url}: use the pulsar+ssl:// address of the cluster")]
+    #[error("cannot use a TLS client certificate (mTLS) with {url}: use the pulsar+ssl:// address of the cluster")]
     Clear { url: ServiceUrl },
     #[error(transparent)]
     Plugin(#[from] PluginError),
-    #[error("cannot speak TLS")]
+    #[error("cannot set up TLS")]
     Tls(#[from] TlsError),
 }
 
-/// Where the original's tools look, from their folder.
+/// The path at which Pulsar's tools look for the file, relative to their installation directory.
 const PLACE: &str = "conf/client.conf";
 
-const PROXY: &str = "leave it out, and name the proxy itself as brokerServiceUrl";
-const KEY_STORES: &str = "leave it out, and give certificates as PEM files: tlsTrustCertsFilePath, tlsCertificateFilePath, tlsKeyFilePath. \
-                          `keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 -nodes`, makes them of a key store";
+const PROXY: &str = "remove it, and set brokerServiceUrl to the address of the proxy";
+const KEY_STORES: &str = "remove it, and provide certificates as PEM files: tlsTrustCertsFilePath, tlsCertificateFilePath, tlsKeyFilePath. To convert a key store, run `keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 -nodes`";
 const SSL_FACTORY: &str = "org.apache.pulsar.common.util.DefaultPulsarSslFactory";
 
 impl ClientConf {
-    /// Reads the file that is `named`, or that the first of these environment `variables` names, or `conf/client.conf` where there is
-    /// one. Without any there are no values.
+    /// Reads the file `named`, else the file given by the first of the environment `variables` that is set, else
+    /// `conf/client.conf` if it exists. If there is no file, the configuration is empty.
     ///
     /// # Errors
-    /// [`ConfError::File`], [`ConfError::Line`]: a file that is named must be there.
+    /// [`ConfError::File`] if the chosen file is missing or unreadable; [`ConfError::Line`] if it cannot be parsed.
     pub fn find(named: Option<&Path>, variables: &[&str]) -> Result<Self, ConfError> {
         let of_variables = || variables.iter().find_map(std::env::var_os).filter(|path| !path.is_empty());
         let named = named.map(Path::to_owned).or_else(|| of_variables().map(PathBuf::from));
@@ -74,11 +75,13 @@ impl ClientConf {
         }
     }
 
-    /// The same with a context, which is named or stands in `$HULSE_CONTEXT`: the file `NAME.conf` in the user's folder of contexts. What
-    /// is named counts more than any variable.
+    /// Like [`find`](Self::find), but also supports a context, given as `context` or in `$HULSE_CONTEXT`. Context
+    /// `NAME` is the file `NAME.conf` in the user's contexts directory. Arguments take precedence over environment
+    /// variables.
     ///
     /// # Errors
-    /// Also [`ConfError::Context`], [`ConfError::Both`]: no other cluster is taken instead.
+    /// The errors of `find`, [`ConfError::Context`] if the context does not exist, and [`ConfError::Both`] if both
+    /// arguments are given. It never falls back to another cluster's configuration.
     pub fn choose(file: Option<&Path>, context: Option<&str>, variables: &[&str]) -> Result<Self, ConfError> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let name = match (file, context, variable("HULSE_CONTEXT")) {
@@ -104,41 +107,42 @@ impl ClientConf {
         })
     }
 
-    /// What a file holds; the number of the first line that means nothing as the error.
+    /// Parses the contents of a file. The error is the number of the first invalid line.
     pub fn parse(bytes: &[u8]) -> Result<Self, usize> {
         Ok(ClientConf { values: java_properties::parse(bytes)?.into_iter().collect() })
     }
 
-    /// What an option says counts more than the file. `None`: the option was not given.
+    /// Overrides the file's value for `key` with a command-line option. `None` means that the option was not given and
+    /// changes nothing.
     pub fn set(&mut self, key: &str, value: Option<String>) {
         if let Some(value) = value {
             self.values.insert(key.to_owned(), value);
         }
     }
 
-    /// `None`: there is no value, or an empty one.
+    /// Returns the trimmed value of `key`, or `None` if it is missing or empty.
     pub fn value(&self, key: &str) -> Option<&str> {
         self.values.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
     }
 
-    /// The address of the binary protocol. As in the original, the one of HTTP stands in for it.
+    /// Returns the service URL of the binary protocol. As in Pulsar, the HTTP URL is the fallback.
     pub fn service_url(&self) -> Option<&str> {
         ["brokerServiceUrl", "webServiceUrl", "serviceUrl"].into_iter().find_map(|key| self.value(key))
     }
 
-    /// `authPlugin` and `authParams`.
+    /// Builds credentials from `authPlugin` and `authParams`.
     ///
     /// # Errors
-    /// [`ConfError::Plugin`].
+    /// [`ConfError::Plugin`] if the plugin is unsupported or its parameters are invalid.
     pub fn credentials(&self) -> Result<Credentials, ConfError> {
         let value = |key| self.value(key).unwrap_or_default();
         Ok(Credentials::from_plugin(value("authPlugin"), value("authParams"))?)
     }
 
-    /// Whom to believe and which certificate to show, for addresses that ask for TLS.
+    /// Builds the TLS configuration: the trusted certificates and the client certificate for mTLS.
     ///
     /// # Errors
-    /// [`ConfError`]: what protects is refused where nothing acts on it.
+    /// [`ConfError`] if a setting is invalid. An unsupported security setting is rejected instead of ignored.
     pub fn tls(&self, credentials: &Credentials) -> Result<ClientTls, ConfError> {
         if self.flag("useKeyStoreTls")? == Some(true) {
             return Err(ConfError::Absent { key: "useKeyStoreTls", way_out: KEY_STORES });
@@ -146,7 +150,7 @@ impl ClientConf {
         if self.value("sslFactoryPlugin").is_some_and(|class| class != SSL_FACTORY) {
             return Err(ConfError::Absent {
                 key: "sslFactoryPlugin",
-                way_out: "leave it out, TLS is spoken without it",
+                way_out: "remove it, the built-in TLS implementation needs no plugin",
             });
         }
         let path = |key| self.value(key).map(PathBuf::from);
@@ -164,10 +168,10 @@ impl ClientConf {
         })?)
     }
 
-    /// For a client of the cluster at `url`.
+    /// Builds the options for a client of the cluster at `url`.
     ///
     /// # Errors
-    /// [`ConfError`].
+    /// [`ConfError`] if a proxy, TLS or authentication setting is invalid or unsupported.
     pub fn options(&self, url: &ServiceUrl) -> Result<ClientOptions, ConfError> {
         if self.value("proxyServiceUrl").is_some() {
             return Err(ConfError::Absent { key: "proxyServiceUrl", way_out: PROXY });
@@ -202,7 +206,7 @@ impl fmt::Debug for ClientConf {
 mod tests {
     use super::{ClientConf, ServiceUrl};
 
-    /// What the original ships.
+    /// The values in the `client.conf` that Pulsar ships.
     const SHIPPED: &str = "webServiceUrl=http://localhost:8080/\nbrokerServiceUrl=pulsar://localhost:6650/\nauthPlugin=\nauthParams=\n\
         tlsAllowInsecureConnection=false\ntlsEnableHostnameVerification=false\ntlsTrustCertsFilePath=\ntlsCertificateFilePath=\n\
         tlsKeyFilePath=\nuseKeyStoreTls=false\ntlsTrustStoreType=JKS\ntlsTrustStorePath=\ntlsTrustStorePassword=\n\
@@ -218,7 +222,7 @@ mod tests {
         for (url, more, expected) in [
             ("pulsar://a", "", Ok("Credentials(none) in clear")),
             ("pulsar://a", "authPlugin=token\nauthParams=s3cret", Ok("Credentials(token) in clear")),
-            // Of no use in clear, as in the original.
+            // As in Pulsar, trusted certificates are ignored on a plaintext connection.
             ("pulsar://a", trusted, Ok("Credentials(none) in clear")),
             ("pulsar+ssl://a", "tlsAllowInsecureConnection=true", Ok("Credentials(none) over TLS")),
             ("pulsar+ssl://a", trusted, Err("cannot read `/no/ca.pem`")),
@@ -226,7 +230,7 @@ mod tests {
             ("pulsar+ssl://a", "useKeyStoreTls=true", Err("openssl pkcs12")),
             ("pulsar+ssl://a", "sslFactoryPlugin=com.example.Own", Err("sslFactoryPlugin is not supported")),
             ("pulsar+ssl://a", "tlsKeyFilePath=/k.pem", Err("tlsCertificateFilePath is not set")),
-            ("pulsar://a", "proxyServiceUrl=pulsar+ssl://p", Err("name the proxy itself")),
+            ("pulsar://a", "proxyServiceUrl=pulsar+ssl://p", Err("set brokerServiceUrl to the address of the proxy")),
             ("pulsar://a", "authPlugin=tls\nauthParams=tlsCertFile:/c,tlsKeyFile:/k", Err("pulsar+ssl://")),
             (
                 "pulsar://a",

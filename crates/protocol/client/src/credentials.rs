@@ -1,4 +1,4 @@
-//! How a client proves who it is: what is sent to a server with `CONNECT`, and again when the server asks for it.
+//! Client authentication: the data that is sent with `CONNECT` and again whenever the server issues a challenge.
 
 mod oauth2;
 mod plugin;
@@ -19,9 +19,10 @@ use tokio::time::timeout;
 use self::oauth2::OAuth2;
 pub use self::plugin::PluginError;
 
-/// What a client shows. Cheap to clone; all clones share tokens that were fetched. Without any, a client is nobody.
+/// The credentials of a client. They are cheap to clone, and all clones share fetched tokens. The default is no
+/// credentials (an anonymous client).
 ///
-/// Its text names the method and nothing else.
+/// The `Debug` output shows only the authentication method.
 #[derive(Clone, Default)]
 pub struct Credentials {
     proof: Arc<Proof>,
@@ -36,22 +37,22 @@ enum Proof {
         user: String,
         password: String,
     },
-    /// The certificate of the TLS connection.
+    /// The client certificate of the TLS connection (mTLS).
     Certificate(tls::Identity),
     OAuth2(Box<OAuth2>),
 }
 
-/// Read anew for each connection: tokens are exchanged while a client runs.
+/// The source of a token. It is read again for each connection, because tokens are rotated while a client runs.
 enum TokenSource {
     Text(String),
     File(PathBuf),
-    /// Of the environment.
+    /// The name of an environment variable.
     Variable(String),
-    /// Program and arguments; what it prints is the token.
+    /// A program and its arguments. Its standard output is the token.
     Program(Vec<String>),
 }
 
-/// Why there is nothing to show. Holds nothing secret.
+/// An error from obtaining credentials. It never contains a secret.
 #[derive(Debug, Clone, Error)]
 pub enum CredentialsError {
     #[error("cannot read the file {}", path.display())]
@@ -62,24 +63,24 @@ pub enum CredentialsError {
     Program { program: String, source: Arc<std::io::Error> },
     #[error("`{program}` gave no token: {reason}")]
     NoToken { program: String, reason: String },
-    #[error("{from} is no key of a client: expected JSON with client_id and client_secret")]
+    #[error("{from} is not an OAuth2 client key file: expected JSON with client_id and client_secret")]
     Key { from: String },
-    #[error("cannot get a token from the issuer {issuer}")]
+    #[error("cannot get a token from the OAuth2 issuer {issuer}")]
     Issuer { issuer: String, source: Arc<http_client::RequestError> },
-    #[error("the issuer {issuer} gave no token: {reason}")]
+    #[error("the OAuth2 issuer {issuer} gave no token: {reason}")]
     Refused { issuer: String, reason: String },
 }
 
-/// How long a program may take that prints a token.
+/// The timeout for a program that prints a token.
 const PROGRAM_PATIENCE: Duration = Duration::from_secs(30);
 
 impl Credentials {
-    /// A token as it is.
+    /// Creates credentials from a literal token.
     pub fn token(token: impl Into<String>) -> Self {
         Proof::Token(TokenSource::Text(token.into())).into()
     }
 
-    /// The certificate that the connection must be opened with; for [`tls::ClientSettings`].
+    /// Returns the client certificate for mTLS authentication, to be used in [`tls::ClientSettings`].
     pub fn certificate(&self) -> Option<&tls::Identity> {
         match &*self.proof {
             Proof::Certificate(identity) => Some(identity),
@@ -87,10 +88,10 @@ impl Credentials {
         }
     }
 
-    /// What `Authorization` says in requests over HTTP. `None`: nothing is said there.
+    /// Returns the value of the HTTP `Authorization` header, or `None` if the method does not use that header.
     ///
     /// # Errors
-    /// [`CredentialsError`].
+    /// [`CredentialsError`] if the token cannot be obtained.
     pub async fn authorization(&self) -> Result<Option<String>, CredentialsError> {
         let shown = self.shown(None).await?;
         Ok(match &*self.proof {
@@ -100,7 +101,7 @@ impl Credentials {
         })
     }
 
-    /// The name by which a server finds its side of it.
+    /// Returns the authentication method name, by which the server selects its authentication provider.
     pub fn method(&self) -> &'static str {
         match &*self.proof {
             Proof::Nothing => "none",
@@ -110,10 +111,10 @@ impl Credentials {
         }
     }
 
-    /// What goes with the method. `spent`: what was shown before, which the server no longer takes.
+    /// Returns the authentication data to send. `rejected` is the data sent earlier that the server no longer accepts.
     ///
     /// # Errors
-    /// [`CredentialsError`].
+    /// [`CredentialsError`] if the token cannot be obtained.
     pub async fn shown(&self, spent: Option<&[u8]>) -> Result<Bytes, CredentialsError> {
         let token = match &*self.proof {
             Proof::Nothing | Proof::Certificate(_) => return Ok(Bytes::new()),
@@ -146,9 +147,9 @@ impl TokenSource {
                 (std::fs::read_to_string(path).map_err(failed)?, path.display().to_string())
             }
             TokenSource::Variable(name) => (std::env::var(name).unwrap_or_default(), format!("the variable {name}")),
-            TokenSource::Program(command) => (print_of(command).await?, format!("what `{}` prints", command[0])),
+            TokenSource::Program(command) => (print_of(command).await?, format!("the output of `{}`", command[0])),
         };
-        // Editors and `echo` end a file with a new line.
+        // Editors and `echo` add a trailing newline.
         match token.trim() {
             "" => Err(CredentialsError::Empty { from }),
             token => Ok(token.to_owned()),
@@ -160,10 +161,10 @@ async fn print_of(command: &[String]) -> Result<String, CredentialsError> {
     let [program, arguments @ ..] = command else { return Ok(String::new()) };
     let no_token = |reason: String| CredentialsError::NoToken { program: program.clone(), reason };
     let mut running = Command::new(program);
-    // What it has to say against it, it says to whoever runs us.
+    // The program's error output goes to our stderr, where the user can see it.
     running.args(arguments).stdin(Stdio::null()).stderr(Stdio::inherit()).kill_on_drop(true);
     let done = timeout(PROGRAM_PATIENCE, running.output()).await;
-    let done = done.map_err(|_| no_token(format!("it did not end within {PROGRAM_PATIENCE:?}")))?;
+    let done = done.map_err(|_| no_token(format!("timed out after {PROGRAM_PATIENCE:?}")))?;
     let done =
         done.map_err(|source| CredentialsError::Program { program: program.clone(), source: Arc::new(source) })?;
     match done.status.success() {

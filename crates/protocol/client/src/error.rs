@@ -1,4 +1,4 @@
-//! What can go wrong, by operation; the type says whether trying again can help.
+//! The client's error types, one per operation. The variant tells the caller whether a retry can help.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use thiserror::Error;
 
 use crate::credentials::CredentialsError;
 
-/// Why there is no connection.
+/// An error from opening a connection.
 #[derive(Debug, Clone, Error)]
 pub enum ConnectError {
     #[error("cannot connect to {address}")]
     Connect { address: String, source: Arc<std::io::Error> },
-    /// The server is not believed, or ended the handshake.
-    #[error("cannot speak TLS with {address}")]
+    /// The server's certificate is not trusted, or the server aborted the TLS handshake.
+    #[error("TLS handshake with {address} failed")]
     Tls { address: String, source: Arc<std::io::Error> },
-    #[error("{address} is to be reached over TLS, but the client has no settings for it")]
+    #[error("{address} requires TLS, but the client has no TLS configuration")]
     NoTls { address: String },
-    #[error("cannot show credentials to {address}")]
+    #[error("cannot obtain credentials to authenticate with {address}")]
     Credentials { address: String, source: CredentialsError },
     #[error("{address} did not complete the handshake within {after:?}")]
     Timeout { address: String, after: Duration },
@@ -32,74 +32,74 @@ pub enum ConnectError {
     Closed,
 }
 
-/// Why a request to a broker has no answer that helps.
+/// An error from a request to a broker.
 #[derive(Debug, Clone, Error)]
 pub enum RequestError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// Outcome unknown.
+    /// The connection was lost, so the outcome of the request is unknown.
     #[error("the connection to {address} was lost")]
     Lost { address: String },
-    /// Outcome unknown.
+    /// The request timed out, so its outcome is unknown.
     #[error("{address} did not answer within {after:?}")]
     NoAnswer { address: String, after: Duration },
     #[error("{message} ({code:?})")]
     Refused { code: ServerError, message: String },
-    #[error("{address} gave an answer of another kind than was asked for")]
+    #[error("{address} sent a response of an unexpected type")]
     Unexpected { address: String },
     #[error("no broker owns the topic after {redirects} redirects")]
     Redirects { redirects: u32 },
 }
 
-/// Why a producer, consumer or reader could not be opened, or cannot go on.
+/// An error from opening or reopening a producer, consumer or reader.
 #[derive(Debug, Clone, Error)]
 pub enum OpenError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error("cannot {doing} {topic}")]
     Request { doing: &'static str, topic: String, source: RequestError },
-    #[error("no topic was named")]
+    #[error("no topic was specified")]
     NoTopic,
 }
 
-/// Why a message has no receipt.
+/// An error from sending a message.
 #[derive(Debug, Clone, Error)]
 pub enum SendError {
     #[error("the producer is closed")]
     Closed,
-    /// Nothing was sent.
+    /// The message exceeds the size limit and was not sent.
     #[error("message of {bytes} bytes is larger than the server's limit of {limit_bytes}")]
     TooLarge { bytes: usize, limit_bytes: usize },
     /// The server did not store the message.
     #[error("the server refused the message: {message} ({code:?})")]
     Refused { code: ServerError, message: String },
-    /// Outcome unknown: the server may have stored the message.
-    #[error("no receipt within {after:?}; the message may have been stored all the same")]
+    /// The outcome is unknown: the server may have stored the message.
+    #[error("send timeout: no receipt within {after:?}; the message may still have been stored")]
     Timeout { after: Duration },
-    /// Outcome unknown for what was under way; nothing more can be sent.
-    #[error("the producer cannot go on")]
+    /// The producer cannot be reopened and accepts no more messages. The outcome of in-flight messages is unknown.
+    #[error("the producer failed permanently")]
     Ended(#[from] Arc<OpenError>),
 }
 
-/// Why there is no message.
+/// An error from receiving a message.
 #[derive(Debug, Clone, Error)]
 pub enum ReceiveError {
     #[error("the consumer is closed")]
     Closed,
-    /// The subscription cannot go on.
-    #[error("the consumer cannot go on")]
+    /// The consumer cannot resubscribe and receives no more messages.
+    #[error("the consumer failed permanently")]
     Ended(#[from] Arc<OpenError>),
-    /// This one message cannot be handed out; the next call goes on with the next one.
+    /// A single message cannot be delivered. The next call continues with the next message.
     #[error("cannot read message {id} of {topic}: {reason}")]
     Unreadable { topic: Arc<str>, id: Id, reason: String },
 }
 
-/// Why an acknowledgement is not known to be stored.
+/// An error from acknowledging a message. The acknowledgement is not known to be stored.
 #[derive(Debug, Clone, Error)]
 pub enum AckError {
     #[error("the consumer is closed")]
     Closed,
-    #[error("the message is not one of this consumer's topics")]
+    #[error("the message does not belong to any of this consumer's topics")]
     OtherTopic,
     #[error("cumulative acknowledgement needs an exclusive or failover subscription")]
     NotCumulative,
@@ -108,7 +108,7 @@ pub enum AckError {
 }
 
 impl RequestError {
-    /// Whether the same request may succeed later, for somebody who has been served before.
+    /// Returns whether a retry may succeed. Used when reconnecting a producer or consumer that was open before.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
             RequestError::Connect(ConnectError::Closed) => false,
@@ -119,8 +119,8 @@ impl RequestError {
         }
     }
 
-    /// Whether the same request may succeed soon, for somebody who has never been served: only what a server says while it
-    /// starts or moves a topic. Everything else is told at once.
+    /// Returns whether the error is one that a server causes while it starts or moves a topic. Only these errors are
+    /// retried when a producer or consumer is first opened; all others are reported immediately.
     pub(crate) fn is_starting(&self) -> bool {
         match self {
             RequestError::Refused { code, .. } | RequestError::Connect(ConnectError::Refused { code, .. }) => {
@@ -132,8 +132,8 @@ impl RequestError {
     }
 }
 
-/// Codes that no retry changes. The rest passes: a topic that moves, a name or an exclusive subscription that the server
-/// still sees taken by our own old connection, storage that comes back.
+/// Returns whether `code` is a permanent error. All other errors are temporary, such as a topic that is moving, a name
+/// or exclusive subscription still held by this client's old connection, or a storage outage.
 fn is_final(code: ServerError) -> bool {
     matches!(
         code,

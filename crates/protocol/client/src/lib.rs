@@ -1,15 +1,21 @@
 //! A small, fast Pulsar client: producers, consumers and readers over the binary protocol.
 //!
-//! What lives here: connections that are shared and come back by themselves, finding the owner of a topic, TLS and
-//! credentials, batching, resending, receiver queues and the grouping of acknowledgements. What it must never know: how a broker works inside.
+//! This crate contains shared connections with automatic reconnection, topic lookup, TLS and authentication, batching,
+//! resending, receiver queues, acknowledgement grouping and `client.conf` parsing. It knows only the wire protocol and
+//! must not depend on broker internals.
 //!
-//! Decisions are plain state machines without I/O: [`producer`]'s `core` (what is sent, what is sent again, what a receipt
-//! completes), [`consumer`]'s `core` (what is handed out, permits, acknowledgements), `lookup::next_step`, `backoff`. Around
-//! each lies a thin shell. A core is behind a small lock that is never held across an `await`, instead of behind a mailbox:
-//! one hop a message would cost more than everything else that happens to it.
+//! Read first: [`Client`], [`Producer`], [`Consumer`] and [`Reader`]. Unit tests are beside the state machines,
+//! `tests/` runs the client against scripted servers, and `tests/e2e/test_tools.py` runs it against a real one.
 //!
-//! Read first: [`Client`], [`Producer`], [`Consumer`], [`Reader`]. Tests: beside the cores; against scripted servers
-//! in `tests/`; against the real one in `tests/e2e/test_tools.py`.
+//! **Invariant:** decisions are made by code without I/O, wrapped in thin drivers. This code is the `state_machine`
+//! module of [`producer`] (sending, resending, receipts) and of [`consumer`] (delivery, permits, acknowledgements),
+//! `lookup::next_step` and `backoff`.
+//!
+//! **Invariant:** a state machine is guarded by a lock that is never held across an `await`. It has no mailbox, because
+//! one channel hop per message would cost more than all other work on that message.
+//!
+//! - To change how the client authenticates, start in `credentials`; its integration tests are in `tests/secured.rs`.
+//! - To change how `client.conf` is interpreted, start in `conf`.
 
 mod address;
 mod backoff;

@@ -1,4 +1,4 @@
-//! Who owns a topic, how many partitions it has, which topics there are.
+//! Topic lookup: finds a topic's owner and partition count, and lists the topics of a namespace.
 
 use pulsar_proto::Command;
 use pulsar_proto::proto::command_get_topics_of_namespace::Mode;
@@ -13,12 +13,12 @@ use crate::client::Client;
 use crate::connection::{Connection, Target};
 use crate::error::RequestError;
 
-/// What an answer to a lookup means.
+/// The next action after a lookup response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
-    /// The owner.
+    /// Connect to the topic's owner.
     Connect(Target),
-    /// Somebody who knows better.
+    /// Repeat the lookup at another broker.
     Ask {
         target: Target,
         authoritative: bool,
@@ -26,13 +26,15 @@ enum Step {
     Refused,
 }
 
-/// `asked`: where the answer came from. `is_tls`: how brokers are spoken to; who has begun with TLS never goes on in clear.
+/// Interprets a lookup response from the broker `asked`. If `is_tls` is set, only TLS addresses are accepted, so a TLS
+/// client never falls back to plaintext.
 fn next_step(answer: &CommandLookupTopicResponse, asked: &Target, is_tls: bool) -> Step {
     let url = if is_tls { &answer.broker_service_url_tls } else { &answer.broker_service_url };
     let address = url.as_deref().and_then(|url| url.parse::<ServiceUrl>().ok()).filter(|url| url.is_tls() == is_tls);
     let address = address.and_then(|url| url.hosts().first().cloned());
     match (answer.response(), address) {
-        // Through the address that was asked: a proxy passes it on, a standalone server is meant itself.
+        // Connect through the address that was asked: a proxy forwards to the broker, and a standalone server is the
+        // broker itself.
         (LookupType::Connect, Some(broker)) if answer.proxy_through_service_url() && broker != asked.physical => {
             Step::Connect(Target { physical: asked.physical.clone(), behind_proxy: Some(broker) })
         }
@@ -41,16 +43,16 @@ fn next_step(answer: &CommandLookupTopicResponse, asked: &Target, is_tls: bool) 
         (LookupType::Redirect, Some(broker)) => {
             Step::Ask { target: Target::direct(&broker), authoritative: answer.authoritative() }
         }
-        // An address that we cannot use is as good as none.
+        // An unusable address is treated like a missing one.
         (LookupType::Failed, _) | (LookupType::Connect | LookupType::Redirect, None) => Step::Refused,
     }
 }
 
-/// As many as the original's clients follow.
+/// The maximum number of lookup redirects, as in Pulsar's clients.
 const MAX_REDIRECTS: u32 = 20;
 
 impl Client {
-    /// A connection to the broker that owns `topic` (a partition or a topic without partitions).
+    /// Returns a connection to the broker that owns `topic`, which is a partition or a non-partitioned topic.
     pub(crate) async fn owner(&self, topic: &str) -> Result<Connection, RequestError> {
         let (mut asked, mut connection) = self.any_broker().await?;
         let mut authoritative = false;
@@ -79,7 +81,8 @@ impl Client {
         Err(RequestError::Redirects { redirects: MAX_REDIRECTS })
     }
 
-    /// How many partitions a topic has; 0: it is not partitioned. May create it, as the server's settings say.
+    /// Returns the number of partitions of `topic`, or 0 if it is not partitioned. Depending on the server's settings,
+    /// this may create the topic.
     pub(crate) async fn partitions(&self, topic: &str) -> Result<u32, RequestError> {
         let (_, connection) = self.any_broker().await?;
         let ask =
@@ -95,7 +98,7 @@ impl Client {
         }
     }
 
-    /// The persistent topics of a namespace, partitions one by one.
+    /// Lists the persistent topics of a namespace, with each partition listed separately.
     pub(crate) async fn topics(&self, namespace: &str) -> Result<Vec<String>, RequestError> {
         let (_, connection) = self.any_broker().await?;
         let ask = |request_id| CommandGetTopicsOfNamespace {

@@ -1,4 +1,4 @@
-//! Messages as applications see them.
+//! The message types that applications send and receive.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,31 +6,33 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pulsar_proto::MessageId as Id;
 
-/// A message to be sent. Keys and properties travel as they are; the payload is not copied where it need not be.
+/// A message to send. Keys and properties are sent unchanged, and the payload is copied only when necessary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OutgoingMessage {
     pub payload: Bytes,
-    /// Chooses the partition and, on key_shared subscriptions, the consumer.
+    /// The key that selects the partition and, on key_shared subscriptions, the consumer.
     pub key: Option<String>,
-    /// Chooses the consumer of a key_shared subscription instead of `key`.
+    /// If set, this key selects the consumer on key_shared subscriptions instead of `key`.
     pub ordering_key: Option<Bytes>,
     pub properties: Vec<(String, String)>,
-    /// Milliseconds since 1970.
+    /// The event time in Unix milliseconds.
     pub event_time_ms: Option<u64>,
-    /// Milliseconds since 1970; not before, on shared and key_shared subscriptions. Such a message is never in a batch.
+    /// The earliest delivery time on shared and key_shared subscriptions, in Unix milliseconds. A delayed message is
+    /// never batched.
     pub deliver_at_ms: Option<u64>,
-    /// There is no value, which is not the same as an empty one. Never in a batch, as is what has one of the next two.
+    /// Whether the value is null, which differs from an empty payload. A null message is never batched.
     pub is_null: bool,
-    /// The clusters that it may be replicated to; empty: as the topic's policies say.
+    /// The clusters to which the message may be replicated. If empty, the topic's policies apply; otherwise the message
+    /// is never batched.
     pub replicate_to: Vec<String>,
-    /// Of the payload, as the server numbers its versions.
+    /// The payload's schema version, as assigned by the server. A message that has one is never batched.
     pub schema_version: Option<i64>,
-    /// Anything; it does not travel but comes back with the receipt.
+    /// An arbitrary value that is not sent to the server but is returned with the receipt.
     pub tag: Option<u64>,
 }
 
 impl OutgoingMessage {
-    /// It says something that only an entry of its own can say.
+    /// Returns whether the message has metadata that needs an entry of its own, so that it cannot be batched.
     pub fn stands_alone(&self) -> bool {
         self.deliver_at_ms.is_some() || self.is_null || !self.replicate_to.is_empty() || self.schema_version.is_some()
     }
@@ -42,23 +44,23 @@ impl From<Bytes> for OutgoingMessage {
     }
 }
 
-/// Where a received message lies, and which of the consumer's topics it came from.
+/// The id of a received message, together with the consumer's topic or partition that it came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageId {
     pub(crate) id: Id,
-    /// 0: not in a batch.
+    /// The number of messages in the batch, or 0 if the message is not batched.
     pub(crate) batch_size: u32,
-    /// Index among the topics of the consumer.
+    /// The index into the consumer's list of topics and partitions.
     pub(crate) part: u32,
 }
 
 impl MessageId {
-    /// Ledger, entry, partition and place in the batch.
+    /// Returns the ledger id, entry id, partition and batch index.
     pub fn id(&self) -> Id {
         self.id
     }
 
-    /// The bytes that clients of all languages keep.
+    /// Serializes the id in the format that Pulsar clients in all languages use.
     pub fn to_bytes(&self) -> Vec<u8> {
         self.id.to_bytes(i32::try_from(self.batch_size).unwrap_or(0))
     }
@@ -70,7 +72,7 @@ impl fmt::Display for MessageId {
     }
 }
 
-/// What the messages of one entry have in common.
+/// The metadata shared by all messages of one entry.
 #[derive(Debug)]
 pub(crate) struct EntryInfo {
     pub(crate) topic: Arc<str>,
@@ -79,23 +81,24 @@ pub(crate) struct EntryInfo {
     pub(crate) redelivery_count: u32,
 }
 
-/// A received message. The payload is a slice of what arrived (or of the decompressed batch) and pins it.
+/// A received message. Its payload is a slice of the read buffer (or of the decompressed batch) and keeps that
+/// allocation alive.
 #[derive(Debug, Clone)]
 pub struct Message {
     pub(crate) entry: Arc<EntryInfo>,
     pub(crate) id: MessageId,
     pub payload: Bytes,
     pub key: Option<String>,
-    /// The key is base64 of bytes.
+    /// Whether `key` is the base64 encoding of a binary key.
     pub key_is_base64: bool,
     pub ordering_key: Option<Bytes>,
     pub properties: Vec<(String, String)>,
-    /// Milliseconds since 1970; 0 where the producer set none.
+    /// The event time in Unix milliseconds, or 0 if the producer set none.
     pub event_time_ms: u64,
     pub sequence_id: u64,
-    /// A tombstone: there is no value, which is not the same as an empty one.
+    /// Whether the message is a tombstone: its value is null, which differs from an empty payload.
     pub is_null: bool,
-    /// Of the payload; messages in batches do not say.
+    /// The payload's schema version. It is always `None` for batched messages.
     pub schema_version: Option<i64>,
 }
 
@@ -104,7 +107,7 @@ impl Message {
         self.id
     }
 
-    /// The full name, with the partition.
+    /// Returns the full topic name, including any partition suffix.
     pub fn topic(&self) -> &str {
         &self.entry.topic
     }
@@ -113,12 +116,13 @@ impl Message {
         &self.entry.producer_name
     }
 
-    /// Milliseconds since 1970, by the producer's clock.
+    /// Returns the publish time in Unix milliseconds, by the producer's clock.
     pub fn publish_time_ms(&self) -> u64 {
         self.entry.publish_time_ms
     }
 
-    /// How often the server had delivered it before; counted on shared and key_shared subscriptions.
+    /// Returns how often the server has delivered the message before. The server counts this on shared and key_shared
+    /// subscriptions.
     pub fn redelivery_count(&self) -> u32 {
         self.entry.redelivery_count
     }

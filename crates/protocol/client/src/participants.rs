@@ -1,4 +1,5 @@
-//! What a coordinator of transactions tells the brokers of its participants.
+//! The requests that a transaction coordinator sends to the brokers that own the transaction's topics and
+//! subscriptions.
 
 use pulsar_proto::Command;
 use pulsar_proto::proto::{
@@ -10,11 +11,12 @@ use crate::client::Client;
 use crate::error::RequestError;
 
 impl Client {
-    /// Ends a transaction in a topic, or on one of its subscriptions; for brokers. The broker of the service URL is asked, once.
-    /// `oldest`: the oldest transaction that the coordinator still has.
+    /// Commits or aborts a transaction on a topic or on one of its subscriptions. This method is meant for brokers. It
+    /// sends one request to the broker of the service URL, without lookup or retry. `oldest` is the sequence of the
+    /// oldest transaction that the coordinator still has.
     ///
     /// # Errors
-    /// [`RequestError`]; asking again does no harm.
+    /// [`RequestError`] if the request fails; it is safe to retry.
     pub async fn end_transaction_at(
         &self,
         topic: &str,

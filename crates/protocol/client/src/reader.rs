@@ -1,4 +1,4 @@
-//! Readers: a consumer that the server forgets, with a position of its own.
+//! Readers: consumers with a non-durable subscription and an explicit start position.
 
 use pulsar_proto::MessageId as Id;
 use rand::Rng;
@@ -8,26 +8,26 @@ use crate::consumer::{Consumer, ConsumerOptions, Durability, Start};
 use crate::error::{OpenError, ReceiveError, RequestError};
 use crate::message::Message;
 
-/// Where a reader begins.
+/// The position at which a reader starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartPosition {
     Earliest,
-    /// Behind what there is.
+    /// After the last existing message.
     Latest,
-    /// Behind this message.
+    /// After this message.
     After(Id),
-    /// With this message.
+    /// At this message, including it.
     At(Id),
 }
 
-/// How a reader receives.
+/// The settings of a [`Reader`].
 #[derive(Debug, Clone)]
 pub struct ReaderOptions {
-    /// Messages of each partition that may be on their way or wait here. At least 1.
+    /// The maximum number of messages per partition that are in flight or buffered in the client. At least 1.
     pub receiver_queue: u32,
-    /// Of each key only the last message, where the server has compacted the topic.
+    /// Whether to read only the latest message of each key from the compacted part of the topic.
     pub read_compacted: bool,
-    /// `None`: five random letters.
+    /// The reader name, or `None` for five random letters.
     pub name: Option<String>,
 }
 
@@ -37,7 +37,7 @@ impl Default for ReaderOptions {
     }
 }
 
-/// Reads a topic from a position on, without a subscription that outlives it.
+/// Reads a topic from a given position. Its subscription ends when the reader is closed.
 pub struct Reader {
     consumer: Consumer,
 }
@@ -67,26 +67,28 @@ impl Reader {
         Ok(Reader { consumer })
     }
 
-    /// Waits for the next message. Nothing is lost when the future is dropped.
+    /// Waits for the next message. This method is cancellation safe.
     ///
     /// # Errors
-    /// [`ReceiveError::Unreadable`] is about one message; after the others there is nothing more.
+    /// [`ReceiveError::Unreadable`] affects a single message. After any other error, no more messages arrive.
     pub async fn next(&self) -> Result<Message, ReceiveError> {
         let message = self.consumer.receive().await?;
-        // So that the server sees how far the reader is. If the reader is closed that does not matter any more.
+        // The acknowledgement shows the server the reader's progress. It fails only if the reader is closed, when that
+        // no longer matters.
         let _ = self.consumer.acknowledge_cumulative(message.id());
         Ok(message)
     }
 
-    /// The last message that the server would give to this reader now; entry -1: there is none.
+    /// Returns the id of the last message that the server would currently deliver to this reader. The entry id is -1 if
+    /// there is none.
     ///
     /// # Errors
-    /// [`RequestError`]: ask again.
+    /// [`RequestError`] if the request fails; it can be retried.
     pub async fn last_message_id(&self) -> Result<Id, RequestError> {
         self.consumer.last_message_id().await
     }
 
-    /// Whether the topic was terminated and its last message has come.
+    /// Returns whether the topic is terminated and its last message has arrived.
     pub fn has_ended(&self) -> bool {
         self.consumer.has_ended()
     }

@@ -1,24 +1,24 @@
-//! The clocks: shells read them, cores are given what was read.
+//! Clock access. Drivers read the clocks here and pass the values to the state machines.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::{Instant, sleep_until};
 
-/// Both clocks at one moment.
+/// A reading of the monotonic clock and the wall clock at the same moment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Now {
     pub(crate) instant: Instant,
-    /// Milliseconds since 1970, for what other processes read.
+    /// The Unix time in milliseconds, for timestamps that other processes read.
     pub(crate) wall_ms: u64,
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shells' only way to the clocks")]
+#[expect(clippy::disallowed_methods, reason = "this is the only place where the drivers read the clocks")]
 pub(crate) fn now() -> Now {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     Now { instant: Instant::now(), wall_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX) }
 }
 
-/// The earlier of two times that may not be set.
+/// Returns the earlier of two optional times.
 pub(crate) fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
     match (one, other) {
         (Some(one), Some(other)) => Some(one.min(other)),
@@ -26,7 +26,7 @@ pub(crate) fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<I
     }
 }
 
-/// Never completes where no time is set.
+/// Sleeps until `at`, or forever if it is `None`.
 pub(crate) async fn wait_until(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at).await,

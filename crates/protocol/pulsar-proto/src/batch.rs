@@ -1,11 +1,11 @@
-//! The payload of a batch: records of (size, `SingleMessageMetadata`, message body).
+//! Reads and builds the payload of a batch: a sequence of (size, `SingleMessageMetadata`, message body) records.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 
 use crate::proto::SingleMessageMetadata;
 
-/// Why a batch cannot be read any further.
+/// An error that ends the iteration over a batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     #[error("batch ends within message {index}")]
@@ -18,11 +18,12 @@ pub enum BatchError {
 #[derive(Debug, Clone, PartialEq)]
 pub struct BatchedMessage {
     pub metadata: SingleMessageMetadata,
-    /// A slice of the batch.
+    /// The message body, as a slice of the batch's buffer.
     pub body: Bytes,
 }
 
-/// Iterates over the messages of a batch, decrypted and decompressed. Ends after the first error.
+/// Iterates over the messages of a batch that is already decrypted and decompressed. Iteration ends after the first
+/// error.
 #[derive(Debug, Clone)]
 pub struct BatchReader {
     rest: Bytes,
@@ -31,12 +32,12 @@ pub struct BatchReader {
 }
 
 impl BatchReader {
-    /// `count`: `num_messages_in_batch` of the metadata.
+    /// Creates a reader for `count` messages, where `count` is `num_messages_in_batch` from the message metadata.
     pub fn new(batch: Bytes, count: u32) -> Self {
         BatchReader { rest: batch, index: 0, count }
     }
 
-    /// What was not read yet.
+    /// Returns the bytes that have not been read yet.
     pub fn rest(&self) -> &Bytes {
         &self.rest
     }
@@ -51,7 +52,7 @@ impl BatchReader {
         let metadata = SingleMessageMetadata::decode(&self.rest[..size])
             .map_err(|error| BatchError::Malformed { index, reason: error.to_string() })?;
         self.rest.advance(size);
-        // A size below zero is as impossible as one beyond the end.
+        // A negative size is treated like a size that runs past the end of the batch.
         let body = usize::try_from(metadata.payload_size).map_err(|_| truncated())?;
         if body > self.rest.len() {
             return Err(truncated());
@@ -73,7 +74,7 @@ impl Iterator for BatchReader {
     }
 }
 
-/// Puts messages into a batch.
+/// Builds the payload of a batch, one message at a time.
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
     buffer: BytesMut,
@@ -85,13 +86,13 @@ impl BatchBuilder {
         Self::default()
     }
 
-    /// Builds into a buffer that was used before; what it held is thrown away.
+    /// Creates a builder that reuses `buffer`, discarding its contents.
     pub fn with_buffer(mut buffer: BytesMut) -> Self {
         buffer.clear();
         BatchBuilder { buffer, count: 0 }
     }
 
-    /// `metadata.payload_size` is set from `body`.
+    /// Appends a message. `metadata.payload_size` is overwritten with the length of `body`.
     pub fn push(&mut self, mut metadata: SingleMessageMetadata, body: &[u8]) {
         metadata.payload_size = i32::try_from(body.len()).expect("a message is far below 2 GiB");
         self.buffer.put_u32(u32::try_from(metadata.encoded_len()).expect("message metadata is far below 4 GiB"));
@@ -100,15 +101,17 @@ impl BatchBuilder {
         self.count += 1;
     }
 
-    /// How many messages were pushed.
+    /// Returns the number of messages pushed so far.
     pub fn count(&self) -> u32 {
         self.count
     }
 
+    /// Returns the encoded size of the batch so far, including per-message metadata.
     pub fn len_bytes(&self) -> usize {
         self.buffer.len()
     }
 
+    /// Returns the uncompressed payload of the batch.
     pub fn finish(self) -> Bytes {
         self.buffer.freeze()
     }

@@ -1,3 +1,5 @@
+//! Tests of the batch builder and reader, including truncated and corrupt batches.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -22,7 +24,7 @@ proptest! {
         let count = builder.count();
         let batch = builder.finish();
         prop_assert_eq!(BatchReader::new(batch.clone(), count).collect::<Vec<_>>(), expected.clone());
-        // Wherever it is cut, what comes before the cut is right, and then there is one error.
+        // For any truncation, the messages before the cut are correct and are followed by exactly one error.
         for len in 0..batch.len() {
             let mut seen: Vec<_> = BatchReader::new(batch.slice(..len), count).collect();
             prop_assert!(matches!(seen.pop(), Some(Err(_))));

@@ -1,4 +1,4 @@
-//! One command of the protocol, and how it is told from its bytes.
+//! Encodes and decodes a single protocol command (`BaseCommand`).
 
 use bytes::BytesMut;
 use prost::Message as _;
@@ -7,10 +7,11 @@ use crate::proto::{base_command::Type, *};
 use crate::required;
 use crate::wire::{self, Reader, WireError};
 
-/// The command of a frame: one variant a type (generated; the variant's field number is the type number).
+/// The command of a frame, with one variant per command type. It is generated; a variant's field number equals its type
+/// number.
 pub use crate::proto::base_command::Command;
 
-/// Why the bytes of a command are not one. The door closes the connection on every one of them.
+/// An error from decoding a command. The listener closes the connection on any of these.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("unknown command {type_number}")]
@@ -19,7 +20,7 @@ pub enum DecodeError {
     NoType,
     #[error("command {command:?} without its sub-message")]
     NoSubMessage { command: Type },
-    /// An enum value we do not know counts as absent, so it ends here as well.
+    /// A required field is missing. An unknown enum value counts as absent, so it also causes this error.
     #[error("{message} without the required field {field}")]
     NoField { message: &'static str, field: u32 },
     #[error("{message} is nested too deeply")]
@@ -30,9 +31,9 @@ pub enum DecodeError {
     Wire(#[from] WireError),
 }
 
-/// Reads a `BaseCommand`. Copies what it keeps, so the read buffer is not pinned by a small string.
+/// Decodes a `BaseCommand`. The result owns copies of its data, so a small string does not pin the read buffer.
 ///
-/// Unknown fields are skipped. Sub-messages of another type than `type` says are skipped as well.
+/// Unknown fields are skipped, as are sub-messages that do not match the `type` field.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, DecodeError> {
     let (command, body) = split_command(bytes)?;
     match command {
@@ -46,7 +47,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, DecodeError> {
     }
 }
 
-/// Appends one simple command as a frame: total size, command size, `BaseCommand`.
+/// Appends a command without a payload as a complete frame: total size, command size, `BaseCommand`.
 pub fn encode_command(command: impl Into<Command>, out: &mut BytesMut) {
     let command = command.into();
     let base = BaseCommand { r#type: command.command_type() as i32, command: Some(command) };
@@ -58,9 +59,9 @@ pub fn encode_command(command: impl Into<Command>, out: &mut BytesMut) {
     base.encode_raw(out);
 }
 
-/// The type, and the bytes of the sub-message with the same number (the last one, if it occurs twice).
+/// Returns the command type and the bytes of the sub-message with that field number (the last one, if it is repeated).
 fn split_command(bytes: &[u8]) -> Result<(Type, &[u8]), DecodeError> {
-    // Every peer writes `type` first, but the order of fields is free: the first pass finds it wherever it is.
+    // All known peers write `type` first, but protobuf allows any field order, so a first pass searches for it.
     let mut type_number = None;
     let mut reader = Reader::new(bytes);
     while let Some(field) = reader.next_field()? {
@@ -85,11 +86,11 @@ fn split_command(bytes: &[u8]) -> Result<(Type, &[u8]), DecodeError> {
 
 const TYPE_FIELD: u32 = 1;
 
-/// Everything that says which variant, type number and message belong together.
+/// Generates the code that maps between `Command` variants, type numbers and message types.
 macro_rules! commands {
     ($($variant:ident($message:ident) , $type:ident;)*) => {
         impl Command {
-            /// The type number's name.
+            /// Returns the command's type, as written in the `type` field of `BaseCommand`.
             pub fn command_type(&self) -> Type {
                 match self { $(Command::$variant(_) => Type::$type,)* }
             }

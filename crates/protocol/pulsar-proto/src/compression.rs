@@ -1,4 +1,5 @@
-//! The codecs of message payloads. Sizes come from strangers, so the limit is checked before anything is allocated.
+//! Compression codecs for message payloads. Sizes come from untrusted clients, so the limit is checked before
+//! allocating.
 
 use std::io::Read as _;
 
@@ -6,7 +7,7 @@ use bytes::Bytes;
 
 use crate::proto::CompressionType;
 
-/// Why a payload cannot be decompressed.
+/// An error from decompressing a payload.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecompressError {
     #[error("payload of {uncompressed_bytes} bytes once decompressed is larger than the limit of {limit_bytes}")]
@@ -19,8 +20,8 @@ pub enum DecompressError {
 
 /// Decompresses a payload.
 ///
-/// `uncompressed_bytes`: what the metadata claims (`uncompressed_size`); the result has exactly this length, and never more
-/// is allocated. Without compression the payload is returned as it is.
+/// `uncompressed_bytes` is the `uncompressed_size` claimed by the message metadata. The result has exactly this length,
+/// and no larger buffer is allocated. An uncompressed payload is returned unchanged.
 pub fn decompress(
     codec: CompressionType,
     payload: &Bytes,
@@ -42,7 +43,8 @@ pub fn decompress(
             lz4_flex::block::decompress_into(payload, &mut out).map_err(|error| damaged(error.to_string()))?
         }
         CompressionType::Zlib => {
-            // Clients end the stream with a sync flush instead of the trailer: what counts is that the output is full.
+            // Clients end the stream with a zlib sync flush instead of the trailer, so success means only that the
+            // output is full.
             let mut zlib = flate2::Decompress::new(true);
             zlib.decompress(payload, &mut out, flate2::FlushDecompress::Sync)
                 .map_err(|error| damaged(error.to_string()))?;
@@ -50,7 +52,7 @@ pub fn decompress(
         }
         CompressionType::Zstd => decompress_zstd(payload, &mut out).map_err(damaged)?,
         CompressionType::Snappy => {
-            // Refuses an output that is too small.
+            // The decoder returns an error if the output buffer is too small.
             snap::raw::Decoder::new().decompress(payload, &mut out).map_err(|error| damaged(error.to_string()))?
         }
     };
@@ -77,10 +79,10 @@ pub fn compress(codec: CompressionType, payload: &Bytes) -> Bytes {
     }
 }
 
-/// Fills `out` and returns how much of it, or `out.len() + 1` if there is more to come.
+/// Decompresses into `out` and returns the number of bytes written, or `out.len() + 1` if the stream holds more data.
 fn decompress_zstd(payload: &[u8], out: &mut [u8]) -> Result<usize, String> {
-    // The decoder keeps a window's worth of output before it hands any of it out, so a window that a stranger chose is memory
-    // that a stranger chose.
+    // The decoder buffers a whole window of output before returning any. Without this limit, an untrusted client could
+    // choose how much memory is allocated.
     let window_bytes = zstd_window_bytes(payload).ok_or("no zstd frame begins here")?;
     let limit_bytes = ZSTD_MAX_WINDOW_BYTES.max(out.len() as u64);
     if window_bytes > limit_bytes {
@@ -98,18 +100,10 @@ fn decompress_zstd(payload: &[u8], out: &mut [u8]) -> Result<usize, String> {
     Ok(len + more)
 }
 
-/// What every decoder of zstd should support, says RFC 8878; compressors use no more unless they are told to.
+/// The window size that RFC 8878 recommends every zstd decoder to support. Compressors do not exceed it by default.
 const ZSTD_MAX_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
 
-/// The window a zstd frame asks for (RFC 8878, 3.1.1.1).
-///
-/// | bytes | content |
-/// |--|--|
-/// | 4 | magic |
-/// | 1 | descriptor: bits 7-6 length of the content size, bit 5 "single segment", bits 1-0 length of the dictionary id |
-/// | 1 | exponent (5 bits) and mantissa (3 bits) of the window; only if not single segment |
-/// | 0, 1, 2 or 4 | dictionary id |
-/// | 0, 1, 2, 4 or 8 | content size; with a single segment this is the window |
+/// Returns the window size that a zstd frame header requests (RFC 8878, 3.1.1.1).
 fn zstd_window_bytes(frame: &[u8]) -> Option<u64> {
     let rest = frame.strip_prefix(&[0x28, 0xb5, 0x2f, 0xfd])?;
     let (descriptor, rest) = rest.split_first()?;
@@ -145,7 +139,7 @@ mod tests {
             assert_eq!(decompress(codec, &compressed, 1000, 999), Err(too_large));
             let wrong_size = DecompressError::WrongSize { expected_bytes: 1001 };
             assert_eq!(decompress(codec, &compressed, 1001, 2000), Err(wrong_size));
-            // A stream that holds more than it should is refused, except that zlib is not read to its end.
+            // A stream longer than its declared size is rejected, except with zlib, which is not read to its end.
             assert_eq!(decompress(codec, &compressed, 999, 2000).is_ok(), codec == CompressionType::Zlib, "{codec:?}");
             assert!(decompress(codec, &Bytes::new(), 1000, 2000).is_err(), "{codec:?}");
         }

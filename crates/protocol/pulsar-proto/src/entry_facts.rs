@@ -1,4 +1,4 @@
-//! What a broker looks at in a stored entry before it sends it on, read once for all who get it.
+//! The metadata fields that the broker needs to dispatch a stored entry, parsed once for all subscriptions.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -7,39 +7,41 @@ use crate::frame::metadata_range;
 use crate::hash::murmur3;
 use crate::message_metadata::MetadataPeek;
 
-/// The same for every subscription. Made without allocating, and small enough to be copied.
+/// The dispatch-relevant metadata of one entry. It is the same for every subscription, is built without allocating, and
+/// is cheap to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryFacts {
-    /// At least 1.
+    /// The number of messages in the entry; at least 1.
     pub messages: u32,
-    /// Where the client's block begins, behind the broker's metadata.
+    /// The byte offset of the client's payload block, which follows the broker entry metadata.
     pub block_at: u32,
-    /// By the producer's clock; `None` for an entry that cannot be understood.
+    /// The publish time by the producer's clock, or `None` if the entry cannot be parsed.
     pub publish_time_ms: Option<u64>,
-    /// Not to be delivered before, in Unix milliseconds.
+    /// The earliest delivery time, in Unix milliseconds.
     pub deliver_at_ms: Option<u64>,
     pub chunk: Option<Chunk>,
-    /// The payload is a batch, even of one message.
+    /// Whether the payload is a batch. A batch may hold a single message.
     pub is_batch: bool,
-    /// Servers speak to each other with these; no consumer sees them.
+    /// Whether the entry is a marker, which brokers use internally and never deliver to consumers.
     pub is_marker: bool,
-    /// It counts only if its transaction is committed.
+    /// Whether the entry belongs to a transaction and is therefore valid only if that transaction commits.
     pub is_transactional: bool,
 }
 
-/// One part of a message that was too large for an entry.
+/// One chunk of a message that was too large for a single entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chunk {
-    /// The message, by the hash of its id. Only for comparing within a process.
+    /// A hash of the chunked message's UUID. It is comparable only within one process.
     pub message: u64,
     pub is_last: bool,
 }
 
-/// The key of an entry that cannot be understood.
+/// The key used for an entry that cannot be parsed.
 const NO_KEY: &[u8] = b"NONE_KEY";
 
 impl EntryFacts {
-    /// An entry that cannot be understood counts as one message: its consumer must learn that it exists.
+    /// Parses a stored entry. An entry that cannot be parsed counts as one message, so that its consumer still learns
+    /// that it exists.
     pub fn of(entry: &[u8]) -> EntryFacts {
         let block_at = prefix_len(entry).unwrap_or(0);
         let unknown = EntryFacts {
@@ -55,7 +57,8 @@ impl EntryFacts {
         let Some(peek) = peek(&entry[block_at..]) else { return unknown };
         EntryFacts {
             messages: peek.messages(),
-            // Clients write a signed time: one before 1970 is the earliest, not the latest.
+            // Clients write a signed timestamp. A time before 1970 must sort first instead of wrapping around to a huge
+            // value.
             publish_time_ms: Some(u64::try_from(peek.publish_time_ms as i64).unwrap_or(0)),
             deliver_at_ms: peek.deliver_at_time_ms.and_then(|time| u64::try_from(time).ok()),
             chunk: match (peek.uuid, peek.chunk_id, peek.num_chunks_from_msg) {
@@ -71,7 +74,7 @@ impl EntryFacts {
 }
 
 impl Chunk {
-    /// `index` of `count` chunks of the message with this id.
+    /// Describes chunk number `index` out of `count` chunks of the message with the given `uuid`.
     pub fn new(uuid: &str, index: i32, count: i32) -> Chunk {
         let mut hasher = DefaultHasher::new();
         uuid.hash(&mut hasher);
@@ -79,8 +82,8 @@ impl Chunk {
     }
 }
 
-/// The hash that decides the consumer of an entry on a Key_Shared subscription. Not among the [`EntryFacts`], because most
-/// subscriptions have no use for it.
+/// Returns the hash that selects the consumer of an entry on a Key_Shared subscription. It is not part of
+/// [`EntryFacts`] because most subscriptions do not need it.
 pub fn key_hash(entry: &[u8]) -> u32 {
     let block_at = prefix_len(entry).unwrap_or(0);
     match peek(&entry[block_at..]) {

@@ -1,21 +1,14 @@
-//! The broker's prefix of a stored entry: when it arrived and which index its last message has.
-//!
-//! | bytes | content |
-//! |--|--|
-//! | 2 | magic `0e02` |
-//! | 4 | size |
-//! | n | `BrokerEntryMetadata` |
-//! | … | the client's payload block |
+//! Broker entry metadata: the prefix of a stored entry that records its arrival time and the index of its last message.
 
 use bytes::{Buf, Bytes};
 
 use crate::proto::BrokerEntryMetadata;
 use crate::wire::{Reader, WireError};
 
-/// Begins an entry that has the prefix.
+/// The magic bytes at the start of an entry that has broker entry metadata.
 pub const ENTRY_METADATA_MAGIC: [u8; 2] = [0x0e, 0x02];
 
-/// Why the prefix of an entry cannot be read: the entry is damaged, or was never one of a topic.
+/// An error from parsing the prefix of an entry. The entry is corrupt or does not belong to a topic.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EntryMetadataError {
     #[error("entry of {bytes} bytes ends within its broker metadata")]
@@ -24,19 +17,20 @@ pub enum EntryMetadataError {
     Malformed(#[from] WireError),
 }
 
-/// An encoded prefix; small enough to be copied.
+/// Encoded broker entry metadata, stored inline so that it is cheap to copy.
 #[derive(Debug, Clone, Copy)]
 pub struct EntryPrefix {
     buffer: [u8; MAX_PREFIX_LEN],
     len: u8,
 }
 
-/// Magic, size, and two integer fields of at most eleven bytes each.
+/// The maximum length of an [`EntryPrefix`]: magic, size, and two integer fields of at most eleven bytes each.
 pub const MAX_PREFIX_LEN: usize = HEAD_LEN + 2 * 11;
 const HEAD_LEN: usize = ENTRY_METADATA_MAGIC.len() + 4;
 
 impl EntryPrefix {
-    /// `timestamp_ms`: the broker's clock. `index`: that of the entry's last message, counted over the topic's life from 0.
+    /// Encodes a prefix. `timestamp_ms` is the broker's clock. `index` is the index of the entry's last message,
+    /// counted from 0 over the lifetime of the topic.
     pub fn new(timestamp_ms: u64, index: u64) -> Self {
         let mut buffer = [0; MAX_PREFIX_LEN];
         buffer[..2].copy_from_slice(&ENTRY_METADATA_MAGIC);
@@ -56,12 +50,13 @@ impl EntryPrefix {
         EntryPrefix { buffer, len: len as u8 }
     }
 
+    /// Returns the encoded prefix, including magic and size.
     pub fn as_bytes(&self) -> &[u8] {
         &self.buffer[..usize::from(self.len)]
     }
 }
 
-/// The prefix of an entry, if it has one. Does not allocate.
+/// Parses the broker entry metadata of an entry, if it has any. Does not allocate.
 pub fn peek(entry: &[u8]) -> Result<Option<BrokerEntryMetadata>, EntryMetadataError> {
     let len = prefix_len(entry)?;
     if len == 0 {
@@ -79,13 +74,13 @@ pub fn peek(entry: &[u8]) -> Result<Option<BrokerEntryMetadata>, EntryMetadataEr
     Ok(Some(metadata))
 }
 
-/// The client's payload block: the entry without its prefix, if it has one.
+/// Removes the prefix from an entry, if it has one, and returns the client's payload block.
 pub fn strip(mut entry: Bytes) -> Result<Bytes, EntryMetadataError> {
     entry.advance(prefix_len(&entry)?);
     Ok(entry)
 }
 
-/// How many bytes of the entry are the broker's; 0 if there is no prefix.
+/// Returns the length of the entry's prefix in bytes, or 0 if it has none.
 pub fn prefix_len(entry: &[u8]) -> Result<usize, EntryMetadataError> {
     let Some(rest) = entry.strip_prefix(&ENTRY_METADATA_MAGIC) else { return Ok(0) };
     let error = EntryMetadataError::Truncated { bytes: entry.len() };

@@ -1,17 +1,4 @@
-//! Frames: where a command begins and ends, and the payload block behind SEND and MESSAGE.
-//!
-//! | bytes | content | checksummed |
-//! |--|--|--|
-//! | 4 | total size (of what follows) | |
-//! | 4 | command size | |
-//! | n | `BaseCommand` | |
-//! | 2 | magic `0e01`, absent from very old clients together with the checksum | no |
-//! | 4 | CRC32C | no |
-//! | 4 | metadata size | yes |
-//! | m | `MessageMetadata` | yes |
-//! | … | payload | yes |
-//!
-//! The last five rows are the [`PayloadBlock`]: stored verbatim as the entry, sent back verbatim in MESSAGE.
+//! The last five rows are the [`PayloadBlock`], which is stored verbatim as the entry and sent verbatim in MESSAGE.
 
 use std::ops::Range;
 
@@ -22,25 +9,27 @@ use crate::command::{self, Command, DecodeError};
 pub use crate::command::encode_command;
 pub use crate::wire::{MessageHeader, SendReceipt, encode_message_header, encode_send_receipt};
 
-/// What a frame may hold beyond the largest message: its command and sizes.
+/// The number of bytes by which a frame may exceed the maximum message size, to allow for its command and size fields.
 pub const FRAME_OVERHEAD_BYTES: usize = 10 * 1024;
 
-/// The default of `maxMessageSize`, metadata and payload together.
+/// The default of `maxMessageSize`, which limits metadata and payload together.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 5 * 1024 * 1024;
 
-/// Begins a payload block that carries a checksum.
+/// The magic bytes at the start of a payload block that carries a checksum.
 pub const CHECKSUM_MAGIC: [u8; 2] = [0x0e, 0x01];
 
-/// One frame of a connection.
+/// One decoded frame.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Frame {
     pub command: Command,
-    /// Only SEND and MESSAGE have one, and they always do. In a MESSAGE it may begin with the broker's prefix
-    /// ([`crate::entry_metadata`]) where the client asked for it: strip that and parse the rest again.
+    /// The payload block, present for SEND and MESSAGE and for no other command. If the client asked for broker entry
+    /// metadata ([`crate::entry_metadata`]), the block of a MESSAGE may begin with that prefix: strip it and parse the
+    /// rest again.
     pub payload: Option<PayloadBlock>,
 }
 
-/// Why the bytes of a connection are not a frame. There is no way to find the next one: close the connection.
+/// An error from decoding a frame. The start of the next frame cannot be found, so the caller must close the
+/// connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("frame of {total_bytes} bytes is larger than the limit of {limit_bytes}")]
@@ -53,23 +42,23 @@ pub enum FrameError {
     Block(#[from] BlockError),
 }
 
-/// Cuts frames off a read buffer.
+/// Splits frames off the front of a read buffer.
 #[derive(Debug, Clone, Copy)]
 pub struct FrameDecoder {
     limit_bytes: usize,
 }
 
 impl FrameDecoder {
-    /// `max_message_bytes`: the largest metadata plus payload (`maxMessageSize`).
+    /// Creates a decoder. `max_message_bytes` is the maximum size of metadata plus payload (`maxMessageSize`).
     pub fn new(max_message_bytes: usize) -> Self {
         FrameDecoder { limit_bytes: max_message_bytes.saturating_add(FRAME_OVERHEAD_BYTES) }
     }
 
-    /// How many bytes must be read before the next frame is whole; 0 if it is.
+    /// Returns how many more bytes must be read to complete the next frame, or 0 if it is complete.
     ///
-    /// The size a peer announces is checked before anybody reserves room for it.
+    /// The size announced by the peer is checked here, before the caller reserves memory for the frame.
     /// # Errors
-    /// [`FrameError::TooLarge`].
+    /// [`FrameError::TooLarge`] if the announced size exceeds the limit.
     pub fn missing(&self, buffer: &[u8]) -> Result<usize, FrameError> {
         match self.total(buffer)? {
             Some(total) => Ok((SIZE_LEN + total).saturating_sub(buffer.len())),
@@ -77,9 +66,10 @@ impl FrameDecoder {
         }
     }
 
-    /// Takes the next whole frame off `buffer`, or leaves everything as it is and returns `None`.
+    /// Removes the next complete frame from `buffer`. Returns `None` and leaves `buffer` unchanged if the frame is
+    /// incomplete.
     ///
-    /// The payload block is a slice of the buffer (it pins it); the command is copied out.
+    /// The payload block is a slice of the buffer and keeps its allocation alive. The command is copied.
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         let Some(total) = self.total(buffer)? else { return Ok(None) };
         if buffer.len() < SIZE_LEN + total {
@@ -100,7 +90,7 @@ impl FrameDecoder {
                 frame.advance(block_at);
                 Some(PayloadBlock::parse(frame.freeze())?)
             }
-            // Whatever follows another command has no meaning; the original skips it, too.
+            // Bytes after any other command have no meaning. Pulsar skips them too.
             _ => {
                 buffer.advance(SIZE_LEN + total);
                 None
@@ -128,7 +118,7 @@ pub struct PayloadBlock {
     checksum: Option<u32>,
 }
 
-/// Why bytes are not a payload block.
+/// An error from parsing a payload block.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
     #[error("payload of {bytes} bytes is too short for its checksum")]
@@ -137,7 +127,7 @@ pub enum BlockError {
     NoMetadata { bytes: usize },
 }
 
-/// The client's checksum is not that of the bytes that arrived.
+/// The checksum sent by the client does not match the received bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("checksum of the message is {computed:08x}, its sender computed {expected:08x}")]
 pub struct ChecksumMismatch {
@@ -146,7 +136,8 @@ pub struct ChecksumMismatch {
 }
 
 impl PayloadBlock {
-    /// Looks for a checksum. The metadata size is not looked at: it may be damaged, and the checksum must tell first.
+    /// Reads the checksum, if there is one. The metadata size is not validated here, because corruption in it must be
+    /// reported as a checksum mismatch first.
     pub fn parse(bytes: Bytes) -> Result<Self, BlockError> {
         let checksum = match bytes.strip_prefix(&CHECKSUM_MAGIC) {
             Some(rest) => {
@@ -158,13 +149,13 @@ impl PayloadBlock {
         Ok(PayloadBlock { bytes, checksum })
     }
 
-    /// Builds the block of a message, with a checksum.
+    /// Builds the payload block of a message, including a checksum.
     pub fn build(metadata: &crate::proto::MessageMetadata, payload: &[u8]) -> Self {
         use prost::Message as _;
         Self::write(metadata.encoded_len(), |bytes| metadata.encode_raw(bytes), payload)
     }
 
-    /// The same for metadata that are encoded already.
+    /// Like [`build`](Self::build), for metadata that is already encoded.
     pub fn build_encoded(metadata: &[u8], payload: &[u8]) -> Self {
         Self::write(metadata.len(), |bytes| bytes.extend_from_slice(metadata), payload)
     }
@@ -182,7 +173,7 @@ impl PayloadBlock {
         PayloadBlock { bytes: bytes.freeze(), checksum: Some(checksum) }
     }
 
-    /// Everything, verbatim.
+    /// Returns the whole block, verbatim.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -191,14 +182,15 @@ impl PayloadBlock {
         self.bytes
     }
 
-    /// What the sender says the CRC32C of metadata size, metadata and payload is.
+    /// Returns the sender's CRC32C over metadata size, metadata and payload. The value is not verified.
     pub fn checksum(&self) -> Option<u32> {
         self.checksum
     }
 
-    /// Verifies the client's checksum, if there is one, and returns the CRC32C over the whole of [`bytes`](Self::bytes).
+    /// Verifies the client's checksum, if there is one, and returns the CRC32C over the whole of
+    /// [`bytes`](Self::bytes).
     ///
-    /// The one pass over the payload: the checksum of the whole is combined from that of the parts.
+    /// The payload is read only once: the checksum of the whole block is combined from the checksums of its parts.
     pub fn verify(&self) -> Result<u32, ChecksumMismatch> {
         let Some(expected) = self.checksum else { return Ok(crc32c::crc32c(&self.bytes)) };
         let (head, covered) = self.bytes.split_at(CHECKSUM_LEN);
@@ -209,10 +201,11 @@ impl PayloadBlock {
         Ok(checksum::join(crc32c::crc32c(head), computed, covered.len()))
     }
 
-    /// Where the encoded `MessageMetadata` lies within [`bytes`](Self::bytes).
+    /// Returns the range of the encoded `MessageMetadata` within [`bytes`](Self::bytes).
     ///
     /// # Errors
-    /// [`BlockError::NoMetadata`]: the sizes are wrong, although the checksum may be right.
+    /// [`BlockError::NoMetadata`] if the metadata size does not fit the block, which can happen even with a valid
+    /// checksum.
     pub fn metadata_range(&self) -> Result<Range<usize>, BlockError> {
         metadata_range(&self.bytes)
     }
@@ -222,12 +215,12 @@ impl PayloadBlock {
         Ok(&self.bytes[self.metadata_range()?])
     }
 
-    /// What follows the metadata: the message or batch, perhaps compressed, perhaps encrypted.
+    /// Returns the bytes after the metadata: the message or batch, which may be compressed or encrypted.
     pub fn payload(&self) -> Result<Bytes, BlockError> {
         Ok(self.bytes.slice(self.metadata_range()?.end..))
     }
 
-    /// Without magic and checksum, for consumers that speak a protocol version below 11.
+    /// Returns the block without magic and checksum, for consumers with a protocol version below 11.
     pub fn without_checksum(&self) -> Bytes {
         self.bytes.slice(self.checksum.map_or(0, |_| CHECKSUM_LEN)..)
     }
@@ -235,7 +228,7 @@ impl PayloadBlock {
 
 const CHECKSUM_LEN: usize = CHECKSUM_MAGIC.len() + 4;
 
-/// [`PayloadBlock::metadata_range`] of bytes that nobody needs to hold.
+/// Like [`PayloadBlock::metadata_range`], for a borrowed slice.
 pub(crate) fn metadata_range(block: &[u8]) -> Result<Range<usize>, BlockError> {
     let error = BlockError::NoMetadata { bytes: block.len() };
     let size_at = if block.starts_with(&CHECKSUM_MAGIC) { CHECKSUM_LEN } else { 0 };
@@ -245,7 +238,7 @@ pub(crate) fn metadata_range(block: &[u8]) -> Result<Range<usize>, BlockError> {
     if end > block.len() { Err(error) } else { Ok(start..end) }
 }
 
-/// Appends everything of a SEND or MESSAGE frame that comes before its payload block.
+/// Appends the part of a SEND or MESSAGE frame that precedes its payload block.
 pub fn encode_payload_command(command: impl Into<Command>, payload_len: usize, out: &mut BytesMut) {
     let start = out.len();
     encode_command(command, out);

@@ -1,3 +1,5 @@
+//! Tests of frame decoding, size limits and payload checksums.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -15,7 +17,7 @@ fn decode(frame: &[u8]) -> Result<Option<Frame>, FrameError> {
     FrameDecoder::new(0).decode(&mut BytesMut::from(frame))
 }
 
-/// Frames longer than the limit are refused as soon as their size is there, and one of just that size is read.
+/// A frame over the limit is rejected as soon as its size field arrives. A frame exactly at the limit is accepted.
 #[test]
 fn limit() {
     let decoder = FrameDecoder::new(1000);
@@ -54,7 +56,7 @@ fn bytes_after_a_simple_command_are_skipped() {
     assert_eq!(commands, expected);
 }
 
-/// Hex of a payload block: whether its checksum holds, its metadata, its payload.
+/// Each case is a payload block in hex and the expected result: checksum validity, metadata and payload.
 #[test]
 fn payload_blocks() {
     for (hex, expected) in [
@@ -87,7 +89,7 @@ fn payload_blocks() {
 }
 
 proptest! {
-    /// However the bytes arrive, the same frames come out, and `missing` never asks for more than the next frame.
+    /// The same frames are decoded however the stream is split, and `missing` never asks for more than the next frame.
     #[test]
     fn arrival_does_not_matter(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 1..5), step in 1usize..40) {
         let blocks: Vec<PayloadBlock> =
@@ -115,7 +117,7 @@ proptest! {
         prop_assert_eq!(without.verify(), Ok(crc32c::crc32c(without.bytes())));
         prop_assert_eq!(without.payload(), block.payload());
 
-        // Any flipped bit behind the magic is seen.
+        // Any flipped bit after the magic is detected.
         let mut damaged = block.bytes().to_vec();
         let at = CHECKSUM_MAGIC.len() + at.index(damaged.len() - CHECKSUM_MAGIC.len());
         damaged[at] ^= 1u8 << bit;

@@ -1,6 +1,7 @@
-//! The hashes clients and brokers must agree on: keys to consumers, partitions and bundles.
+//! The key hashes that clients and brokers must agree on to map keys to consumers, partitions and bundles.
 
-/// Murmur3 x86 32 bit with seed 0, without its top bit. Chooses Key_Shared consumers and (for C++, Go, Python) partitions.
+/// Computes Murmur3 (x86, 32 bit, seed 0) with the top bit cleared. It selects the Key_Shared consumer and, in the C++,
+/// Go and Python clients, the partition.
 pub fn murmur3(key: &[u8]) -> u32 {
     const C1: u32 = 0xcc9e_2d51;
     const C2: u32 = 0x1b87_3593;
@@ -22,7 +23,7 @@ pub fn murmur3(key: &[u8]) -> u32 {
     hash & 0x7fff_ffff
 }
 
-/// `String.hashCode` of Java without its top bit: how Java clients choose a partition by default.
+/// Computes Java's `String.hashCode` with the top bit cleared. Java clients use it by default to select a partition.
 pub fn java_string_hash(key: &str) -> u32 {
     key.encode_utf16().fold(0u32, |hash, unit| hash.wrapping_mul(31).wrapping_add(u32::from(unit))) & 0x7fff_ffff
 }
@@ -40,7 +41,7 @@ mod tests {
             ("key-1", 414_258_592, 101_943_363),
             ("pulsar", 5_536_699, 1_170_364_285),
         ] {
-            // The string hash of "pulsar" is negative in Java: 1_170_364_285 is it without the sign.
+            // Java's string hash of "pulsar" is negative; 1_170_364_285 is that value with the sign bit cleared.
             assert_eq!((murmur3(key.as_bytes()), java_string_hash(key)), (murmur, java), "{key}");
         }
     }

@@ -1,13 +1,21 @@
-//! The Pulsar binary protocol as data: frames, commands, message metadata, batches, compression, names and ids.
+//! Encoding and decoding of the Pulsar binary protocol (version 21): frames, commands, message metadata, batches,
+//! compression, topic names and message ids.
 //!
-//! What lives here: everything needed to turn bytes into typed values and back (protocol version 21), without any I/O.
-//! What it must never know: sockets, topics that live somewhere, ledgers on a disk, or how a broker decides.
-//! Whatever reads bytes here has bounded memory and never panics: the bytes come from strangers.
+//! This crate converts between bytes and typed values and does no I/O. It must not depend on sockets, loaded topics,
+//! ledger storage or broker logic.
 //!
-//! Read first: [`frame::FrameDecoder`] (bytes to commands), [`proto`] (the command types, written down in
-//! `proto/PulsarApi.proto`), [`topic_name::TopicName`].
-//! Tests: beside each module; golden bytes of the original in `tests/golden.rs`, hostile input in `tests/hostile.rs`,
-//! the same for a fuzzer in `fuzz/`.
+//! Read first: [`frame::FrameDecoder`] (bytes to commands), [`proto`] (the command types, defined in
+//! `proto/PulsarApi.proto`) and [`topic_name::TopicName`].
+//!
+//! Unit tests are beside each module. `tests/golden.rs` compares with bytes written by Pulsar, `tests/hostile.rs` feeds
+//! in malformed input, and `fuzz/` runs the same checks under a fuzzer.
+//!
+//! **Invariant:** the input comes from untrusted clients, so every decoder uses bounded memory and never panics.
+//!
+//! - To change the encoding of a command, start in `proto/PulsarApi.proto`. The hot-path commands are hand-coded in
+//!   [`wire`].
+//! - To change which fields of an entry the dispatcher reads, start in [`entry_facts`].
+//! - To change transaction markers, start in [`transaction`].
 
 pub mod batch;
 pub mod command;
@@ -26,7 +34,8 @@ pub mod wire;
 
 /// The wire types, generated from `proto/PulsarApi.proto`.
 ///
-/// An enum the reader does not know counts as absent: use the generated getters (`subscribe.sub_type()`), not the raw `i32` fields.
+/// An unknown enum value counts as absent, so use the generated getters (`subscribe.sub_type()`) instead of the raw
+/// `i32` fields.
 #[allow(clippy::all, clippy::pedantic, missing_docs, unreachable_pub)]
 pub mod proto {
     include!(concat!(env!("OUT_DIR"), "/pulsar.proto.rs"));
@@ -39,8 +48,8 @@ pub use message_id::MessageId;
 pub use topic_name::{Domain, NamespaceName, TopicName};
 pub use transaction::TxnId;
 
-/// The protocol version Hulse speaks; CONNECTED carries the smaller of this and the client's.
+/// The protocol version that Hulse implements. CONNECTED carries the lower of this version and the client's.
 pub const PROTOCOL_VERSION: i32 = 21;
 
-/// The request id of an ERROR or CLOSE_* that answers no request (2^64 - 1, "-1" of the original).
+/// The request id of an ERROR or CLOSE_* command that is not a response to a request (2^64 - 1, which is -1 in Pulsar).
 pub const NO_REQUEST: u64 = u64::MAX;

@@ -1,4 +1,4 @@
-//! The id of a message as clients write it down: as text and as bytes.
+//! Message ids, and the text and binary forms in which clients store them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,20 +7,20 @@ use prost::Message as _;
 
 use crate::proto::MessageIdData;
 
-/// Where a message lies: its entry, the partition of the topic, and its place in the entry's batch.
+/// The location of a message: its entry, the topic partition, and its index in the entry's batch.
 ///
-/// Ordered as messages of one topic are. Ledger and entry are signed: -1 means "before everything".
+/// Ids of one topic sort in message order. Ledger and entry ids are signed, and -1 means "before the first message".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageId {
     pub ledger_id: i64,
     pub entry_id: i64,
-    /// -1: the topic has no partitions.
+    /// The partition index, or -1 if the topic is not partitioned.
     pub partition: i32,
-    /// -1: the entry is not a batch, or the whole of it is meant.
+    /// The index within the batch, or -1 if the entry is not a batch or the id refers to the whole entry.
     pub batch_index: i32,
 }
 
-/// Why text or bytes are not a message id.
+/// An error from parsing a message id from text or bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageIdError {
     #[error("cannot parse message id `{text}`: expected `ledger:entry:partition[:batch index]`")]
@@ -30,21 +30,23 @@ pub enum MessageIdError {
 }
 
 impl MessageId {
-    /// Before the first message of every topic.
+    /// The position before the first message of any topic.
     pub const EARLIEST: MessageId = MessageId { ledger_id: -1, entry_id: -1, partition: -1, batch_index: -1 };
-    /// After the last message of every topic.
+    /// The position after the last message of any topic.
     pub const LATEST: MessageId = MessageId { ledger_id: i64::MAX, entry_id: i64::MAX, partition: -1, batch_index: -1 };
 
+    /// Creates the id of a whole entry, without a batch index.
     pub fn new(ledger_id: i64, entry_id: i64, partition: i32) -> Self {
         MessageId { ledger_id, entry_id, partition, batch_index: -1 }
     }
 
-    /// The bytes a client keeps: a `MessageIdData`. `batch_size` is 0 where the entry is not a batch.
+    /// Serializes the id as a `MessageIdData`, the form that clients store. `batch_size` is 0 if the entry is not a
+    /// batch.
     pub fn to_bytes(&self, batch_size: i32) -> Vec<u8> {
         MessageIdData { batch_size: Some(batch_size), ..MessageIdData::from(*self) }.encode_to_vec()
     }
 
-    /// Reads what [`to_bytes`](Self::to_bytes) wrote. Batch size, ack set and first chunk are dropped.
+    /// Parses the output of [`to_bytes`](Self::to_bytes). The batch size, ack set and first-chunk id are discarded.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, MessageIdError> {
         MessageIdData::decode(bytes)
             .map(|data| MessageId::from(&data))
@@ -89,7 +91,7 @@ impl From<&MessageIdData> for MessageId {
 }
 
 impl From<MessageId> for MessageIdData {
-    /// Partition and batch index are left out where they are -1, which is their default.
+    /// Omits the partition and the batch index when they are -1, their default.
     fn from(id: MessageId) -> Self {
         MessageIdData {
             ledger_id: id.ledger_id as u64,

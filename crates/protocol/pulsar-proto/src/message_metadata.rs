@@ -1,4 +1,4 @@
-//! What the broker must know of a message, read without building the whole `MessageMetadata`.
+//! Reads the message metadata fields that the broker needs, without building a full `MessageMetadata`.
 
 use std::borrow::Cow;
 
@@ -6,7 +6,7 @@ use crate::frame::metadata_range;
 use crate::proto::CompressionType;
 use crate::wire::{Reader, WireError};
 
-/// Why metadata cannot be read.
+/// An error from parsing message metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataError {
     #[error("message metadata without the required field {field}")]
@@ -15,9 +15,10 @@ pub enum MetadataError {
     Wire(#[from] WireError),
 }
 
-/// The fields of a `MessageMetadata` that decide how a broker treats the message. Borrows; nothing is allocated.
+/// The fields of a `MessageMetadata` that determine how a broker treats the message. They borrow from the input, so
+/// parsing does not allocate.
 ///
-/// Integers that are ids or times have the type of the wire; a field that is `None` was not written.
+/// Ids and timestamps keep their wire types. A field is `None` if it is absent from the metadata.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MetadataPeek<'a> {
     pub producer_name: &'a str,
@@ -25,22 +26,22 @@ pub struct MetadataPeek<'a> {
     pub highest_sequence_id: Option<u64>,
     pub publish_time_ms: u64,
     pub event_time_ms: Option<u64>,
-    /// Present (even with 1): the payload is a batch.
+    /// If present (even with the value 1), the payload is a batch.
     pub num_messages_in_batch: Option<i32>,
     pub partition_key: Option<&'a str>,
     pub partition_key_b64_encoded: bool,
     pub ordering_key: Option<&'a [u8]>,
     pub deliver_at_time_ms: Option<i64>,
-    /// Present: a marker of the servers, never delivered.
+    /// If present, the message is a broker-internal marker that is never delivered.
     pub marker_type: Option<i32>,
     pub txnid_least_bits: Option<u64>,
     pub txnid_most_bits: Option<u64>,
     pub replicated_from: Option<&'a str>,
-    /// The payload is encrypted (and so is its batch structure).
+    /// Whether the payload, including its batch structure, is encrypted.
     pub encrypted: bool,
     pub compression: CompressionType,
     pub uncompressed_size_bytes: u32,
-    /// A tombstone.
+    /// Whether the message is a tombstone (has a null value).
     pub null_value: bool,
     pub schema_version: Option<&'a [u8]>,
     pub uuid: Option<&'a str>,
@@ -48,7 +49,8 @@ pub struct MetadataPeek<'a> {
     pub num_chunks_from_msg: Option<i32>,
 }
 
-/// How long after it was published the message in a payload block is due, both by its producer's clock.
+/// Returns the delivery delay of the message in a payload block: its delivery time minus its publish time, both by the
+/// producer's clock.
 pub fn delay_of(block: &[u8]) -> Option<std::time::Duration> {
     let peek = MetadataPeek::parse(&block[metadata_range(block).ok()?]).ok()?;
     let due_ms = u64::try_from(peek.deliver_at_time_ms?).ok()?;
@@ -94,24 +96,24 @@ impl<'a> MetadataPeek<'a> {
         Ok(peek)
     }
 
-    /// How many messages the entry holds: at least 1, also if the metadata claims less.
+    /// Returns the number of messages in the entry. The result is at least 1, even if the metadata claims fewer.
     pub fn messages(&self) -> u32 {
         self.num_messages_in_batch.map_or(1, |count| u32::try_from(count).unwrap_or(1).max(1))
     }
 
-    /// The payload is a batch (once decrypted and decompressed), even of one message.
+    /// Returns whether the payload, once decrypted and decompressed, is a batch. A batch may hold a single message.
     pub fn is_batch(&self) -> bool {
         self.num_messages_in_batch.is_some()
     }
 
-    /// What decides the consumer on a Key_Shared subscription: ordering key, else partition key (decoded if it is
-    /// base64), else producer name and sequence id.
+    /// Returns the key that selects the consumer on a Key_Shared subscription: the ordering key, else the partition key
+    /// (decoded if it is base64), else the producer name and sequence id.
     pub fn sticky_key(&self) -> Cow<'a, [u8]> {
         match (self.ordering_key, self.partition_key) {
             (Some(key), _) => Cow::Borrowed(key),
             (None, Some(key)) if self.partition_key_b64_encoded => match decode_base64(key.as_bytes()) {
                 Some(decoded) => Cow::Owned(decoded),
-                // Flagged as base64 but is not: any key is fine as long as it is always the same.
+                // The key is flagged as base64 but is not valid base64. Any key will do as long as it is deterministic.
                 None => Cow::Borrowed(key.as_bytes()),
             },
             (None, Some(key)) => Cow::Borrowed(key.as_bytes()),
@@ -120,7 +122,7 @@ impl<'a> MetadataPeek<'a> {
     }
 }
 
-/// Standard alphabet, padding optional.
+/// Decodes base64 with the standard alphabet and optional padding.
 fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     let text = text.strip_suffix(b"==").or_else(|| text.strip_suffix(b"=")).unwrap_or(text);
     let mut out = Vec::with_capacity(text.len() / 4 * 3 + 2);

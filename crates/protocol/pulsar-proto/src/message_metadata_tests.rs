@@ -1,3 +1,5 @@
+//! Tests that compare `MetadataPeek` with the generated decoder and cover sticky keys and message counts.
+
 use proptest::prelude::*;
 use prost::Message as _;
 

@@ -1,23 +1,24 @@
-//! Whether the required fields of a command are there: the generated code does not ask, and reads a missing one as zero.
+//! Checks that the required fields of a command are present. The generated decoder does not check this and reads a
+//! missing field as zero.
 
 use crate::command::DecodeError;
 use crate::proto::base_command::Type;
 use crate::wire::Reader;
 
-/// What of a message must be there. The table is made by `build.rs` from the `.proto` file.
+/// The validation rules of one protobuf message type. `build.rs` generates the table from the `.proto` file.
 struct MessageShape {
     name: &'static str,
-    /// Field numbers; all below 64.
+    /// The numbers of the required fields, all below 64.
     required: &'static [u32],
-    /// Enum fields, and the values we know. Any other counts as absent.
+    /// The enum fields and their known values. Any other value counts as absent.
     enums: &'static [(u32, &'static [i32])],
-    /// Fields that hold messages, and which row of the table says more.
+    /// The fields that hold nested messages, each with the table index of the nested message's shape.
     nested: &'static [(u32, usize)],
 }
 
 include!(concat!(env!("OUT_DIR"), "/required.rs"));
 
-/// Checks the sub-message of a command, and everything in it.
+/// Checks the sub-message of a command and all messages nested in it.
 pub(crate) fn check_command(command: Type, body: &[u8]) -> Result<(), DecodeError> {
     let base = SHAPES.last().expect("the table ends with BaseCommand");
     let (_, index) =
@@ -25,7 +26,7 @@ pub(crate) fn check_command(command: Type, body: &[u8]) -> Result<(), DecodeErro
     check(&SHAPES[*index], body, 0)
 }
 
-/// Deeper than any message a client builds (schema properties in a SUBSCRIBE: 3).
+/// The nesting limit. It is deeper than any message a client builds (schema properties in a SUBSCRIBE are at depth 3).
 const MAX_DEPTH: u32 = 8;
 
 fn check(shape: &MessageShape, message: &[u8], depth: u32) -> Result<(), DecodeError> {

@@ -1,4 +1,4 @@
-//! Names of topics and namespaces, and every other name that is derived from them.
+//! Topic and namespace names, and the names derived from them (managed ledger name, schema id, REST path).
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,21 +12,23 @@ pub enum Domain {
     NonPersistent,
 }
 
-/// A full topic name: `persistent://tenant/namespace/name`, or with a cluster before the namespace (the old form, "v1").
+/// A full topic name: `persistent://tenant/namespace/name`, or the legacy v1 form with a cluster before the namespace.
 ///
-/// Cheap to clone; equal and ordered by its text.
+/// It is cheap to clone, and it is compared and ordered by its text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TopicName {
-    /// First, so that comparing compares the text; the offsets follow from it.
+    /// The full name. It is declared first so that the derived comparisons use the text; the offsets are determined by
+    /// it.
     full: Arc<str>,
-    /// Where the parts begin, in bytes; each part but the local name ends one byte before the next begins.
+    /// This and the following fields are the byte offsets at which the parts of the name begin. Each part except the
+    /// local name ends one byte before the next begins.
     tenant_at: u32,
     cluster_at: Option<u32>,
     namespace_at: u32,
     local_at: u32,
 }
 
-/// `tenant/namespace`, or `tenant/cluster/namespace` (the old form, "v1").
+/// A namespace name: `tenant/namespace`, or `tenant/cluster/namespace` in the legacy v1 form.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NamespaceName {
     full: Arc<str>,
@@ -34,7 +36,7 @@ pub struct NamespaceName {
     namespace_at: u32,
 }
 
-/// Why text does not name what it should.
+/// An error from parsing a topic, namespace or managed ledger name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     #[error(
@@ -51,10 +53,11 @@ pub enum NameError {
     ManagedLedger { name: String },
 }
 
-/// Separates a topic from the index of its partition.
+/// The separator between a topic name and a partition index.
 const PARTITION_SUFFIX: &str = "-partition-";
 
 impl Domain {
+    /// Returns the domain as it is written in a topic name.
     pub fn as_str(self) -> &'static str {
         match self {
             Domain::Persistent => "persistent",
@@ -82,7 +85,7 @@ impl FromStr for Domain {
 }
 
 impl TopicName {
-    /// Reads a full name, or completes a short one: `name` is in `public/default`, and both short forms are persistent.
+    /// Parses a full or short topic name. A bare `name` is in `public/default`, and both short forms are persistent.
     pub fn parse(name: &str) -> Result<Self, NameError> {
         if let Some((domain, rest)) = name.split_once("://") {
             let domain = domain.parse().map_err(|_| NameError::Domain { name: name.to_owned() })?;
@@ -103,17 +106,18 @@ impl TopicName {
         }
     }
 
-    /// The topic `local` of a namespace; `local` is not encoded.
+    /// Builds the name of topic `local` in `namespace`. `local` must not be URL-encoded.
     pub fn of(domain: Domain, namespace: &NamespaceName, local: &str) -> Result<Self, NameError> {
         let name = format!("{domain}://{namespace}/{local}");
-        // In the new form a slash in `local` would make its first part a namespace.
+        // In a v2 name, a slash in `local` would make its first part parse as the namespace of a v1 name.
         if namespace.cluster().is_none() && local.contains('/') {
             return Err(NameError::Topic { name });
         }
         Self::parse(&name)
     }
 
-    /// The topic a managed ledger belongs to: the inverse of [`managed_ledger_name`](Self::managed_ledger_name).
+    /// Returns the topic that a managed ledger belongs to. This is the inverse of
+    /// [`managed_ledger_name`](Self::managed_ledger_name).
     pub fn from_managed_ledger_name(name: &str) -> Result<Self, NameError> {
         let error = || NameError::ManagedLedger { name: name.to_owned() };
         let parts: Vec<&str> = name.split('/').collect();
@@ -178,11 +182,12 @@ impl TopicName {
         &self.full[self.tenant_at as usize..end]
     }
 
-    /// Only names of the old form have one.
+    /// Returns the cluster, which only v1 names have.
     pub fn cluster(&self) -> Option<&str> {
         self.cluster_at.map(|at| &self.full[at as usize..self.namespace_at as usize - 1])
     }
 
+    /// Returns the namespace as an owned value. [`namespace_str`](Self::namespace_str) avoids the allocation.
     pub fn namespace(&self) -> NamespaceName {
         NamespaceName {
             full: self.namespace_str().into(),
@@ -191,22 +196,23 @@ impl TopicName {
         }
     }
 
-    /// `tenant/namespace` (old form: `tenant/cluster/namespace`).
+    /// Returns `tenant/namespace` (v1: `tenant/cluster/namespace`).
     pub fn namespace_str(&self) -> &str {
         &self.full[self.tenant_at as usize..self.local_at as usize - 1]
     }
 
-    /// What follows the namespace, partition suffix included.
+    /// Returns the part after the namespace, including any partition suffix.
     pub fn local_name(&self) -> &str {
         &self.full[self.local_at as usize..]
     }
 
-    /// The local name as in metadata paths.
+    /// Returns the local name URL-encoded, as it appears in metadata paths.
     pub fn encoded_local_name(&self) -> String {
         encode_form(self.local_name())
     }
 
-    /// The index, if this names one partition of a topic: what follows the last `-partition-`, without leading zeros.
+    /// Returns the partition index if this is the name of a partition. The index follows the last `-partition-` and
+    /// must not have leading zeros.
     pub fn partition_index(&self) -> Option<u32> {
         self.split_partition().map(|(_, index)| index)
     }
@@ -215,7 +221,7 @@ impl TopicName {
         self.partition_index().is_some()
     }
 
-    /// The topic a partition belongs to; itself, if it is not a partition.
+    /// Returns the partitioned topic that this partition belongs to, or this name if it is not a partition.
     pub fn partitioned_topic(&self) -> TopicName {
         match self.split_partition() {
             Some((base, _)) => TopicName { full: base.into(), ..*self },
@@ -223,7 +229,7 @@ impl TopicName {
         }
     }
 
-    /// The name of one of its partitions; itself, if it already is that partition.
+    /// Returns the name of partition `index`, or this name if it already is that partition.
     pub fn partition(&self, index: u32) -> TopicName {
         if self.partition_index() == Some(index) {
             return self.clone();
@@ -242,19 +248,19 @@ impl TopicName {
         Some((&self.full[..self.local_at as usize + base.len()], index as u32))
     }
 
-    /// `tenant/namespace/persistent/encoded name`: the topic's name below `/managed-ledgers`.
+    /// Returns `tenant/namespace/persistent/<encoded name>`, the topic's path below `/managed-ledgers`.
     pub fn managed_ledger_name(&self) -> String {
         format!("{}/{}/{}", self.namespace_str(), self.domain(), self.encoded_local_name())
     }
 
-    /// The name of the topic's schema; all partitions share it.
+    /// Returns the id of the topic's schema, which all partitions share.
     pub fn schema_id(&self) -> String {
         let base = self.split_partition().map_or(self.as_str(), |(base, _)| base);
         format!("{}/{}", self.namespace_str(), encode_form(&base[self.local_at as usize..]))
     }
 
-    /// Decides the bundle of the namespace the topic belongs to. The log of a coordinator of transactions lies where the partition
-    /// does that stands for the coordinator.
+    /// Returns the hash that assigns the topic to a bundle of its namespace. A transaction coordinator's log hashes
+    /// like that coordinator's `transaction_coordinator_assign` partition, so that both are in the same bundle.
     pub fn bundle_hash(&self) -> u32 {
         if let Some(id) = self.full.strip_prefix("persistent://pulsar/system/__transaction_log_") {
             let partition = format!("persistent://pulsar/system/transaction_coordinator_assign-partition-{id}");
@@ -263,13 +269,13 @@ impl TopicName {
         crc32fast::hash(self.full.as_bytes())
     }
 
-    /// `domain/namespace/encoded name`, as in REST paths and `lookup` URLs.
+    /// Returns `domain/namespace/<encoded name>`, as used in REST paths and `lookup` URLs.
     pub fn rest_path(&self) -> String {
         format!("{}/{}/{}", self.domain(), self.namespace_str(), self.encoded_local_name().replace('+', "%20"))
     }
 }
 
-/// It compares and hashes as its text does.
+/// A topic name compares and hashes like its text, as `Borrow` requires.
 impl std::borrow::Borrow<str> for TopicName {
     fn borrow(&self) -> &str {
         &self.full
@@ -317,7 +323,7 @@ impl NamespaceName {
         Ok(NamespaceName { full: name.into(), cluster_at, namespace_at: namespace_at as u32 })
     }
 
-    /// `tenant/namespace` (old form: `tenant/cluster/namespace`).
+    /// Returns `tenant/namespace` (v1: `tenant/cluster/namespace`).
     pub fn as_str(&self) -> &str {
         &self.full
     }
@@ -326,12 +332,12 @@ impl NamespaceName {
         &self.full[..self.cluster_at.unwrap_or(self.namespace_at) as usize - 1]
     }
 
-    /// Only names of the old form have one.
+    /// Returns the cluster, which only v1 names have.
     pub fn cluster(&self) -> Option<&str> {
         self.cluster_at.map(|at| &self.full[at as usize..self.namespace_at as usize - 1])
     }
 
-    /// What follows tenant and cluster.
+    /// Returns the part after the tenant and the cluster.
     pub fn local_name(&self) -> &str {
         &self.full[self.namespace_at as usize..]
     }

@@ -1,7 +1,9 @@
+//! Tests of topic and namespace name parsing, derived names and URL encoding.
+
 use super::*;
 use proptest::prelude::*;
 
-/// `domain | tenant | cluster | namespace | local name`
+/// Parses `name` and returns `domain|tenant|cluster|namespace|local name`, or the error message.
 fn show(name: &str) -> String {
     match TopicName::parse(name) {
         Ok(topic) => {
@@ -86,7 +88,7 @@ fn partitions() {
 #[test]
 fn derived_names() {
     let topic = TopicName::parse("persistent://t/n/ä b/*-partition-3");
-    assert!(topic.is_err(), "a slash makes `t/n/ä b` a tenant, cluster and namespace, and that is none");
+    assert!(topic.is_err(), "the slash makes `t/n/ä b` a v1 namespace, which is invalid");
     let namespace = NamespaceName::parse("t/n").unwrap();
     assert!(TopicName::of(Domain::Persistent, &namespace, "a/b").is_err());
 

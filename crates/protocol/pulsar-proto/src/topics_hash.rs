@@ -1,6 +1,6 @@
-//! The hash by which a client tells that a list of topics has not changed.
+//! The hash that lets a client detect that a list of topics has not changed.
 
-/// Lower-case hex of the CRC32C over the sorted, comma-joined full topic names; the bytes in little-endian order.
+/// Returns the CRC32C over the sorted, comma-joined full topic names, as lower-case hex in little-endian byte order.
 pub fn topics_hash<S: AsRef<str>>(topics: &[S]) -> String {
     let mut names: Vec<&str> = topics.iter().map(AsRef::as_ref).collect();
     names.sort_unstable();

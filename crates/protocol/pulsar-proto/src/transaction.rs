@@ -1,4 +1,4 @@
-//! What entries say about transactions: whose a message is, and the markers that end one.
+//! Transaction data in stored entries: the transaction that a message belongs to, and the commit and abort markers.
 
 use std::fmt;
 
@@ -8,12 +8,13 @@ use crate::frame::metadata_range;
 use crate::message_metadata::MetadataPeek;
 use crate::proto::{MarkerType, MessageMetadata, TxnAction};
 
-/// A transaction. Ordered by coordinator, then age.
+/// A transaction id. Ids sort by coordinator, then by age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TxnId {
-    /// The most significant bits: the partition of the topic that coordinators are looked up by.
+    /// The most significant bits: the coordinator's id, which is the index of the partition used to look that
+    /// coordinator up.
     pub coordinator: u64,
-    /// The least significant bits: given out in order, from 0.
+    /// The least significant bits: a counter that starts at 0.
     pub sequence: u64,
 }
 
@@ -23,14 +24,14 @@ impl TxnId {
     }
 }
 
-/// As tools show it.
+/// Formats the id as `(coordinator,sequence)`, as the command-line tools print it.
 impl fmt::Display for TxnId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "({},{})", self.coordinator as i64, self.sequence as i64)
     }
 }
 
-/// How a transaction ends.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Committed,
@@ -55,16 +56,16 @@ impl From<Outcome> for TxnAction {
     }
 }
 
-/// What a stored entry has to do with a transaction.
+/// The role of a stored entry in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It counts only if the transaction is committed.
+    /// A message that is valid only if the transaction commits.
     Message(TxnId),
-    /// It ends the transaction for all entries before it.
+    /// A marker that commits or aborts all earlier entries of the transaction.
     Marker(TxnId, Outcome),
 }
 
-/// `None`: nothing, or the entry cannot be understood.
+/// Returns the entry's role in a transaction, or `None` if it belongs to no transaction or cannot be parsed.
 pub fn role_of(entry: &[u8]) -> Option<Role> {
     let block = &entry[prefix_len(entry).unwrap_or(0)..];
     let peek = MetadataPeek::parse(&block[metadata_range(block).ok()?]).ok()?;
@@ -73,15 +74,17 @@ pub fn role_of(entry: &[u8]) -> Option<Role> {
         None => Some(Role::Message(id)),
         Some(Ok(MarkerType::TxnCommit)) => Some(Role::Marker(id, Outcome::Committed)),
         Some(Ok(MarkerType::TxnAbort)) => Some(Role::Marker(id, Outcome::Aborted)),
-        // Of servers among themselves.
+        // Any other marker is internal to the brokers and does not end a transaction.
         Some(_) => None,
     }
 }
 
-/// The same message with the transaction in its metadata. Some clients name it only in their command, of which nothing is stored.
-/// `None`: the message cannot be understood, or is a marker.
+/// Returns a copy of the message with the transaction id added to its metadata. Some clients send the id only in the
+/// SEND command, which is not stored.
+///
+/// Returns `None` if the message cannot be parsed or is a marker.
 pub fn in_transaction(block: &PayloadBlock, id: TxnId) -> Option<PayloadBlock> {
-    // Behind all other fields, which stay as they are: of two with one number the last counts.
+    // Appending the fields leaves all others unchanged. In protobuf, the last occurrence of a field number wins.
     let mut metadata = block.metadata().ok()?.to_vec();
     prost::encoding::uint64::encode(22, &id.sequence, &mut metadata);
     prost::encoding::uint64::encode(23, &id.coordinator, &mut metadata);
@@ -89,7 +92,7 @@ pub fn in_transaction(block: &PayloadBlock, id: TxnId) -> Option<PayloadBlock> {
     (role_of(named.bytes()) == Some(Role::Message(id))).then_some(named)
 }
 
-/// The entry that ends a transaction in a topic.
+/// Builds the marker entry that commits or aborts a transaction in a topic.
 pub fn marker(id: TxnId, outcome: Outcome, now_unix_ms: u64) -> PayloadBlock {
     let marker_type = match outcome {
         Outcome::Committed => MarkerType::TxnCommit,
@@ -97,7 +100,7 @@ pub fn marker(id: TxnId, outcome: Outcome, now_unix_ms: u64) -> PayloadBlock {
     };
     let metadata = MessageMetadata {
         producer_name: "pulsar.txn.marker".to_owned(),
-        // -1: nobody counts these.
+        // This is -1 on the wire: markers have no sequence of their own.
         sequence_id: u64::MAX,
         publish_time: now_unix_ms,
         marker_type: Some(marker_type as i32),
@@ -148,7 +151,7 @@ mod tests {
         assert_eq!(of(Some(1), None, None), None);
         assert_eq!(of(Some(1), Some(0), None), Some(Role::Message(TxnId::new(1, 0))));
         assert_eq!(of(Some(1), Some(0), Some(12)), None, "a marker of replicated subscriptions");
-        assert_eq!(of(Some(1), Some(0), Some(99)), None, "a marker of the future");
+        assert_eq!(of(Some(1), Some(0), Some(99)), None, "an unknown marker type");
         assert_eq!(role_of(b"whatever"), None);
     }
 }

@@ -1,13 +1,14 @@
-//! Protobuf by hand, for the few messages that are read or written once per message of a topic.
+//! Hand-written protobuf codecs for the few commands on the hot path, which are encoded or decoded once per published
+//! or delivered message.
 //!
-//! Everything here is property-tested equal to the generated code; nothing here allocates except for repeated fields.
+//! Property tests check that they are equivalent to the generated code. They allocate only for repeated fields.
 
 use bytes::BytesMut;
 
 use crate::command::DecodeError;
 use crate::proto::{CommandAck, CommandFlow, CommandSend, MessageIdData, base_command::Type};
 
-/// Why bytes are not a protobuf message.
+/// An error in the protobuf encoding of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     #[error("the message ends within a field")]
@@ -22,13 +23,13 @@ pub enum WireError {
     NotUtf8 { number: u32 },
 }
 
-/// Walks the fields of a protobuf message, in the order they were written.
+/// Iterates over the fields of a protobuf message in the order in which they were written.
 #[derive(Debug, Clone)]
 pub struct Reader<'a> {
     rest: &'a [u8],
 }
 
-/// One field as it lies on the wire.
+/// One protobuf field, with its value not yet interpreted.
 #[derive(Debug, Clone, Copy)]
 pub struct Field<'a> {
     pub number: u32,
@@ -39,7 +40,7 @@ pub struct Field<'a> {
 enum Value<'a> {
     Varint(u64),
     Bytes(&'a [u8]),
-    /// Fixed-width numbers and groups: no message read here has any, so they are only skipped.
+    /// A fixed-width number or a group. No message decoded here has such fields, so they are only skipped.
     Other,
 }
 
@@ -48,8 +49,8 @@ impl<'a> Reader<'a> {
         Reader { rest: message }
     }
 
-    /// The next field, or `None` at the end of the message.
-    // Called, it hands the field over through memory, which takes longer than reading it.
+    /// Returns the next field, or `None` at the end of the message.
+    // Without inlining, the field is returned through memory, which costs more than parsing it.
     #[inline(always)]
     pub fn next_field(&mut self) -> Result<Option<Field<'a>>, WireError> {
         if self.rest.is_empty() {
@@ -87,14 +88,14 @@ impl<'a> Reader<'a> {
         Ok(value)
     }
 
-    /// With the bytes behind it.
+    /// Decodes a multi-byte varint and returns it with the remaining bytes.
     #[inline]
     fn long_varint(bytes: &[u8]) -> Result<(u64, &[u8]), WireError> {
         let mut value = 0u64;
         for (index, byte) in bytes.iter().take(10).enumerate() {
             value |= u64::from(byte & 0x7f) << (7 * index);
             if byte & 0x80 == 0 {
-                // The tenth byte holds one bit of 64; more would not fit.
+                // The tenth byte holds only the 64th bit; a larger value would overflow.
                 if index == 9 && *byte > 1 {
                     return Err(WireError::LongVarint);
                 }
@@ -111,7 +112,8 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    /// Skips an (obsolete) group, nested ones included, without recursion: depth is only a list of numbers to close.
+    /// Skips a group (an obsolete protobuf feature), including nested groups. A stack of open field numbers replaces
+    /// recursion.
     #[cold]
     fn behind_group(mut self, number: u32) -> Result<Self, WireError> {
         let mut open = vec![number];
@@ -139,7 +141,7 @@ const MAX_FIELD_NUMBER: u32 = (1 << 29) - 1;
 const MAX_GROUP_DEPTH: usize = 32;
 
 impl<'a> Field<'a> {
-    /// The value of an integer, bool or enum field.
+    /// Returns the value of an integer, bool or enum field.
     #[inline]
     pub fn varint(&self) -> Result<u64, WireError> {
         match self.value {
@@ -148,12 +150,13 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// An `int32`; like every protobuf reader it keeps the low 32 bits of what was written.
+    /// Returns the value of an `int32` field. Like other protobuf decoders, it keeps the low 32 bits of the varint.
     #[inline]
     pub fn int32(&self) -> Result<i32, WireError> {
         self.varint().map(|value| value as i32)
     }
 
+    /// Returns the contents of a length-delimited field: bytes, a string or a nested message.
     #[inline]
     pub fn bytes(&self) -> Result<&'a [u8], WireError> {
         match self.value {
@@ -162,12 +165,13 @@ impl<'a> Field<'a> {
         }
     }
 
+    /// Returns the value of a string field, which must be valid UTF-8.
     #[inline]
     pub fn str(&self) -> Result<&'a str, WireError> {
         std::str::from_utf8(self.bytes()?).map_err(|_| WireError::NotUtf8 { number: self.number })
     }
 
-    /// Appends a repeated integer field, which may be written one by one or packed.
+    /// Appends the values of a repeated integer field, whether packed or not.
     fn push_int64s(&self, out: &mut Vec<i64>) -> Result<(), WireError> {
         match self.value {
             Value::Varint(value) => out.push(value as i64),
@@ -188,9 +192,10 @@ impl<'a> Field<'a> {
 pub struct SendReceipt {
     pub producer_id: u64,
     pub sequence_id: u64,
-    /// Absent: the producer sent none.
+    /// `None` if the producer did not send a highest sequence id.
     pub highest_sequence_id: Option<u64>,
-    /// Ledger and entry; `u64::MAX` (-1) both for a duplicate or on a non-persistent topic.
+    /// The ledger of the stored entry. This and `entry_id` are both `u64::MAX` (-1) for a duplicate or on a
+    /// non-persistent topic.
     pub ledger_id: u64,
     pub entry_id: u64,
 }
@@ -201,10 +206,10 @@ pub struct MessageHeader<'a> {
     pub consumer_id: u64,
     pub ledger_id: u64,
     pub entry_id: u64,
-    /// Index of the topic's partition, -1 for none.
+    /// The partition index, or -1 if the topic is not partitioned.
     pub partition: i32,
     pub redelivery_count: u32,
-    /// Words of the bit set of what is still unacked; empty: everything.
+    /// The bit set of the batch's unacknowledged messages, as 64-bit words. Empty means that all are unacknowledged.
     pub ack_set: &'a [i64],
     pub consumer_epoch: Option<u64>,
 }
@@ -228,9 +233,9 @@ pub fn encode_send_receipt(receipt: &SendReceipt, out: &mut BytesMut) {
     frame.finish();
 }
 
-/// Appends the head of a MESSAGE frame. The caller sends `payload_len` bytes of the entry right after it.
+/// Appends the header of a MESSAGE frame. The caller must send the entry's `payload_len` bytes directly after it.
 ///
-/// `ack_set` has at most a few hundred words (one bit a message of the batch).
+/// `ack_set` has at most a few hundred words (one bit per message of the batch).
 pub fn encode_message_header(header: &MessageHeader<'_>, payload_len: usize, out: &mut BytesMut) {
     let partition = (header.partition >= 0).then_some(header.partition as u64);
     let redelivery_count = (header.redelivery_count > 0).then_some(u64::from(header.redelivery_count));
@@ -260,7 +265,7 @@ pub fn encode_message_header(header: &MessageHeader<'_>, payload_len: usize, out
     frame.finish();
 }
 
-/// Length of an integer field with a one-byte key (field numbers 1 to 15).
+/// Returns the encoded length of an integer field with a one-byte key (field numbers 1 to 15).
 #[inline]
 fn int_len(value: u64) -> usize {
     1 + varint_len(value)
@@ -268,7 +273,7 @@ fn int_len(value: u64) -> usize {
 
 #[inline]
 pub(crate) fn varint_len(value: u64) -> usize {
-    // Seven bits a byte; zero takes one byte.
+    // A varint holds seven bits per byte, and zero takes one byte.
     (((value | 1).ilog2() + 7) / 7) as usize
 }
 
@@ -279,7 +284,8 @@ struct FrameWriter<'a> {
 }
 
 impl<'a> FrameWriter<'a> {
-    /// `body` is the length of the sub-message of `command`, a type below 16 (so that its key is one byte).
+    /// Starts a frame. `body` is the length of the sub-message. The number of `command` must be below 16 so that its
+    /// key is one byte.
     fn start(out: &'a mut BytesMut, command: Type, body: usize, payload_len: usize) -> Self {
         let size = 2 + (1 + varint_len(body as u64)) + body;
         let total = u32::try_from(4 + size + payload_len).expect("an entry is far below 4 GiB");
@@ -351,7 +357,7 @@ pub fn decode_ack(body: &[u8]) -> Result<CommandAck, DecodeError> {
     while let Some(field) = reader.next_field()? {
         match field.number {
             1 => ack.consumer_id = seen.required(field.varint()?, 1),
-            // An ack type we do not know counts as absent, and a required field that is absent is an error.
+            // An unknown ack type counts as absent, which is an error because the field is required.
             2 if field.varint()? <= 1 => ack.ack_type = seen.required(field.int32()?, 2),
             3 => ack.message_id.push(decode_message_id(field.bytes()?, 0)?),
             4 => ack.validation_error = Some(field.int32()?),
@@ -397,7 +403,8 @@ fn decode_message_id(bytes: &[u8], depth: u32) -> Result<MessageIdData, DecodeEr
             4 => id.batch_index = Some(field.int32()?),
             5 => field.push_int64s(&mut id.ack_set)?,
             6 => id.batch_size = Some(field.int32()?),
-            // A chunked id points at one plain id; a chain of them is somebody trying our stack.
+            // The id of a chunked message refers to one plain id. Deeper nesting is ignored so that it cannot overflow
+            // the stack.
             7 if depth == 0 => {
                 id.first_chunk_message_id = Some(Box::new(decode_message_id(field.bytes()?, depth + 1)?));
             }
@@ -408,7 +415,7 @@ fn decode_message_id(bytes: &[u8], depth: u32) -> Result<MessageIdData, DecodeEr
     Ok(id)
 }
 
-/// Which required fields were there.
+/// Tracks which required fields of a message are present.
 struct Seen {
     message: &'static str,
     fields: u32,

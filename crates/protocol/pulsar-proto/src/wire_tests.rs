@@ -1,3 +1,5 @@
+//! Tests that compare the hand-written codecs with the generated code and cover malformed commands.
+
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -95,7 +97,8 @@ proptest! {
         check_reads(CommandFlow { consumer_id, message_permits }.into())?;
     }
 
-    /// Where both make something of damaged bytes, it is the same. (Ours wants required fields; the generated code does not.)
+    /// If both decoders accept corrupt bytes, they agree on the result. (Only the hand-written one checks required
+    /// fields.)
     #[test]
     fn damaged_commands(command in prop_oneof![send().prop_map(Command::from), ack().prop_map(Command::from)], at: prop::sample::Index, byte: u8) {
         let mut encoded = BytesMut::new();
@@ -104,8 +107,9 @@ proptest! {
         let at = at.index(encoded.len());
         encoded[at] = byte;
         if let Ok(ours) = decode_command(&encoded) {
-            // A `oneof` keeps whatever sub-message came last; we keep that of the type. And it keeps numbers that are no ack type,
-            // which we pass over as fields that we do not know.
+            // There are two intended differences. A generated `oneof` keeps the last sub-message, whereas we keep the
+            // one that matches the type. The generated code also keeps unknown ack types, which we skip like unknown
+            // fields.
             if let Ok(BaseCommand { command: Some(theirs), .. }) = BaseCommand::decode(&encoded[..])
                 && theirs.command_type() == ours.command_type()
                 && !matches!(&theirs, Command::Ack(ack) if AckType::try_from(ack.ack_type).is_err())
@@ -139,7 +143,7 @@ fn check_reads(command: Command) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Hex of a whole `BaseCommand`, and what becomes of it.
+/// Each case is a complete `BaseCommand` in hex and the expected command type or error.
 #[test]
 fn hostile_commands() {
     for (hex, expected) in [
@@ -156,7 +160,7 @@ fn hostile_commands() {
         ("080b5a020801", "CommandFlow without the required field 2"),
         ("080a520408011001", "Ack"),
         ("080a520408011002", "CommandAck without the required field 2"),
-        // SUBSCRIBE to topic "t" with subscription "s" of a type nobody knows, and with one.
+        // SUBSCRIBE to topic "t" with subscription "s": first with an unknown subscription type, then with a valid one.
         ("0804220c0a0174120173180920012801", "CommandSubscribe without the required field 3"),
         ("0804220c0a0174120173180120012801", "Subscribe"),
         ("08043001", "command Subscribe without its sub-message"),

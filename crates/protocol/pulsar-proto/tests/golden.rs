@@ -1,5 +1,5 @@
-//! Bytes written by the classes of the original, version 4.0.1.
-#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+//! Golden tests against bytes written by the Java classes of Pulsar 4.0.1.
+#![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use bytes::{Bytes, BytesMut};
 
@@ -12,7 +12,7 @@ use pulsar_proto::{Command, Frame, FrameDecoder, MessageId, PayloadBlock};
 
 const MAX_MESSAGE_BYTES: usize = 5 * 1024 * 1024;
 
-/// The command is written as those bytes, and read back from them.
+/// Checks that `command` encodes to `hex` and decodes back from it.
 fn check_command(command: impl Into<Command>, hex: &str) {
     let command = command.into();
     let mut written = BytesMut::new();

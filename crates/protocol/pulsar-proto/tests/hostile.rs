@@ -1,6 +1,7 @@
-//! Bytes of strangers: no reader panics, and none allocates more than a few times what it was given (plus its stated limit).
+//! Tests with untrusted input: no decoder panics or allocates more than a fixed multiple of its input size plus its
+//! stated limit.
 //!
-//! The allocator of this test counts; one test function at a time measures, so the counters are not mixed up.
+//! A counting allocator measures the allocations. Its counters are thread-local, so tests do not disturb each other.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -17,7 +18,7 @@ thread_local! {
     static PEAK_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-// SAFETY: every call goes to the system's allocator unchanged; only thread-local counters are kept besides.
+// SAFETY: every call is forwarded unchanged to the system allocator; this wrapper only updates thread-local counters.
 #[expect(unsafe_code, reason = "an allocator is unsafe to write; this one only counts")]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -39,7 +40,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// How many bytes were allocated at once, at most, while `body` ran.
+/// Returns the peak number of bytes allocated while `body` runs.
 fn peak_bytes(body: impl FnOnce()) -> usize {
     let before = LIVE_BYTES.get();
     PEAK_BYTES.set(before);
@@ -47,12 +48,12 @@ fn peak_bytes(body: impl FnOnce()) -> usize {
     PEAK_BYTES.get() - before
 }
 
-/// One kind of read, of those `read_everything` chooses from by the first byte.
+/// Runs the decoder that `read_everything` selects for `kind` and checks its peak memory use.
 fn check(kind: u8, bytes: &[u8]) {
     let mut input = vec![kind];
     input.extend_from_slice(bytes);
     let peak = peak_bytes(|| read_everything::read_everything(&input));
-    // Two bytes of an empty submessage become a struct of about a hundred.
+    // An empty sub-message of two bytes decodes to a struct of about a hundred bytes.
     let bound = read_everything::LIMIT_BYTES * 3 + 200 * bytes.len() + (1 << 20);
     assert!(peak <= bound, "{peak} bytes for {} (bound {bound})", bytes.len());
 }
@@ -65,7 +66,8 @@ proptest! {
         check(kind, &bytes);
     }
 
-    /// Low field numbers and lengths: most of these get further than random bytes do.
+    /// Small byte values look like low field numbers and short lengths, so they get further into a decoder than random
+    /// bytes.
     #[test]
     fn likely_bytes(kind: u8, bytes in prop::collection::vec(0u8..0x30, 0..300)) {
         check(kind, &bytes);

@@ -1,4 +1,4 @@
-//! How a connection begins: the socket, TLS where it is asked for, and who is who.
+//! Connection setup: the TCP connection, the optional TLS handshake, and the CONNECT exchange with authentication.
 
 use std::sync::Arc;
 
@@ -16,13 +16,13 @@ use super::{READ_BYTES, Target};
 use crate::credentials::Credentials;
 use crate::error::ConnectError;
 
-/// What a connection goes on with.
+/// The result of a successful handshake.
 pub(super) struct Greeted {
     pub(super) socket: Socket,
-    /// What came behind the handshake.
+    /// Bytes that were received after the CONNECTED frame.
     pub(super) buffer: BytesMut,
     pub(super) max_message_bytes: usize,
-    /// The credentials that the server has taken.
+    /// The authentication data that the server accepted.
     pub(super) shown: Bytes,
 }
 
@@ -33,7 +33,7 @@ pub(super) enum Socket {
 
 const CLIENT_VERSION: &str = concat!("hulse-", env!("CARGO_PKG_VERSION"));
 
-/// `tls`: `None` for a connection in clear.
+/// Connects to `target` and authenticates. `tls` is `None` for a plaintext connection.
 pub(super) async fn shake_hands(
     target: &Target,
     tls: Option<&ClientTls>,
@@ -42,7 +42,7 @@ pub(super) async fn shake_hands(
     let address = &target.physical;
     let failed = |source: std::io::Error| ConnectError::Connect { address: address.clone(), source: Arc::new(source) };
     let mut socket = TcpStream::connect(address).await.map_err(failed)?;
-    // Batching is done above; a small last packet must not wait.
+    // The layers above already batch, so Nagle's algorithm would only delay the last small packet.
     socket.set_nodelay(true).map_err(failed)?;
     let Some(tls) = tls else {
         let (buffer, max_message_bytes, shown) = greet(&mut socket, target, credentials).await?;
@@ -109,7 +109,7 @@ async fn say(socket: &mut (impl AsyncWrite + Unpin), command: Command) -> std::i
     socket.flush().await
 }
 
-/// To a server that wants to see credentials again.
+/// Builds the AUTH_RESPONSE to a server's AUTH_CHALLENGE.
 pub(super) fn answer(credentials: &Credentials, shown: Bytes) -> Command {
     let response = AuthData { auth_method_name: Some(credentials.method().to_owned()), auth_data: Some(shown) };
     let answer = CommandAuthResponse {

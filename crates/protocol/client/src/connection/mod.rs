@@ -1,8 +1,8 @@
 //! One connection to a broker, shared by producers, consumers and requests.
 //!
-//! A single task owns the socket: it writes what waits in [`Outgoing`] and routes what arrives. It ends when the peer is
-//! lost or silent, and then tells everybody who is registered. It does not come back: who needs a connection asks the
-//! client for a new one.
+//! A single task owns the socket. It writes the contents of [`Outgoing`] and routes incoming frames. The task ends when
+//! the peer disconnects or stops responding, and then notifies all registered producers, consumers and requests. A
+//! connection never reconnects; its users ask the client for a new one.
 
 mod handshake;
 mod outgoing;
@@ -28,12 +28,12 @@ use crate::client::ClientOptions;
 use crate::credentials::Credentials;
 use crate::error::{ConnectError, RequestError};
 
-/// Which broker, and by which way.
+/// The address of a broker, reached either directly or through a proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Target {
-    /// `host:port` of the socket.
+    /// The `host:port` to which the socket connects.
     pub(crate) physical: String,
-    /// `host:port` of the broker behind a proxy.
+    /// The `host:port` of the broker, if `physical` is a proxy.
     pub(crate) behind_proxy: Option<String>,
 }
 
@@ -43,18 +43,18 @@ impl Target {
     }
 }
 
-/// What a connection tells a producer.
+/// An event that a connection delivers to a producer.
 #[derive(Debug)]
 pub(crate) enum ToProducer {
     Receipt(CommandSendReceipt),
     Refused(CommandSendError),
-    /// The broker closed it, or the connection was lost: to be opened again.
+    /// The broker closed the producer or the connection was lost. The producer must be reopened.
     Gone,
-    /// The same, and its topic has an owner again.
+    /// The broker closed the producer and reported that the topic already has a new owner.
     Moved,
 }
 
-/// What a connection tells a consumer.
+/// An event that a connection delivers to a consumer.
 #[derive(Debug)]
 pub(crate) enum ToConsumer {
     Message(CommandMessage, PayloadBlock),
@@ -62,7 +62,8 @@ pub(crate) enum ToConsumer {
     Gone,
 }
 
-/// Takes events of one registered producer or consumer. Called by the connection's task: must return at once.
+/// Receives the events of one registered producer or consumer. It is called on the connection's task and must not
+/// block.
 pub(crate) trait Route<E>: Send + Sync {
     fn on_event(&self, event: E);
 }
@@ -80,28 +81,29 @@ struct Inner {
     outgoing_ready: Notify,
     routes: Mutex<Routes>,
     next_request_id: AtomicU64,
-    /// Something arrived since the last look.
+    /// Whether any data has arrived since the last keep-alive check.
     heard: AtomicBool,
     credentials: Credentials,
-    /// The server wants to see them again.
+    /// Notified when the server sends an AUTH_CHALLENGE to request fresh credentials.
     challenged: Notify,
     closing: AtomicBool,
 }
 
 #[derive(Default)]
 struct Routes {
-    /// Nobody is told any more: register elsewhere.
+    /// Whether the connection is lost. No more events are delivered and no more routes can be registered.
     lost: bool,
     requests: FxHashMap<u64, oneshot::Sender<Result<Command, RequestError>>>,
     producers: FxHashMap<u64, Arc<dyn Route<ToProducer>>>,
     consumers: FxHashMap<u64, Arc<dyn Route<ToConsumer>>>,
 }
 
-/// Both sides ask after so much silence, and close after twice as much.
+/// The keep-alive interval. Each side sends a PING after this much silence and closes the connection after twice as
+/// much.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 impl Connection {
-    /// Connects and shakes hands; the whole within the connect timeout. `tls`: `None` for a connection in clear.
+    /// Connects and performs the handshake, all within the connect timeout. `tls` is `None` for a plaintext connection.
     pub(crate) async fn open(
         target: &Target,
         tls: Option<&ClientTls>,
@@ -124,7 +126,7 @@ impl Connection {
             challenged: Notify::new(),
             closing: AtomicBool::new(false),
         });
-        // It ends by itself: when the peer goes, or after `close`.
+        // The task ends by itself when the peer disconnects or after `close`.
         match socket {
             Socket::Clear(socket) => tokio::spawn(run(inner.clone(), socket.into_split(), buffer, shown)),
             Socket::Secured(socket) => tokio::spawn(run(inner.clone(), tokio::io::split(socket), buffer, shown)),
@@ -132,7 +134,7 @@ impl Connection {
         Ok(Connection { inner })
     }
 
-    /// The largest metadata plus payload that the server takes.
+    /// Returns the maximum size of metadata plus payload that the server accepts.
     pub(crate) fn max_message_bytes(&self) -> usize {
         self.inner.max_message_bytes
     }
@@ -141,19 +143,19 @@ impl Connection {
         self.inner.routes.lock().lost
     }
 
-    /// Sends a command that is not answered by id.
+    /// Sends a command that has no response matched by request id.
     pub(crate) fn send(&self, command: impl Into<Command>) {
         self.inner.outgoing.lock().command(command.into());
         self.inner.outgoing_ready.notify_one();
     }
 
-    /// Sends a SEND frame: everything before the payload, and the payload.
+    /// Sends a SEND frame. `head` is everything that precedes the payload block.
     pub(crate) fn send_block(&self, head: &[u8], payload: Bytes) {
         self.inner.outgoing.lock().block(head, payload);
         self.inner.outgoing_ready.notify_one();
     }
 
-    /// Asks and waits for the answer. `make` is given the id of the request.
+    /// Sends a request and waits for its response. `make` builds the command from the request id.
     pub(crate) async fn request<C: Into<Command>>(&self, make: impl FnOnce(u64) -> C) -> Result<Command, RequestError> {
         let id = self.inner.next_request_id.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
@@ -183,7 +185,7 @@ impl Connection {
         RequestError::Unexpected { address: self.inner.address.clone() }
     }
 
-    /// From now on events of the producer go to `route`; false if the connection is lost.
+    /// Registers `route` for the events of producer `id`. Returns false if the connection is lost.
     pub(crate) fn add_producer(&self, id: u64, route: Arc<dyn Route<ToProducer>>) -> bool {
         let mut routes = self.inner.routes.lock();
         if !routes.lost {
@@ -196,7 +198,7 @@ impl Connection {
         self.inner.routes.lock().producers.remove(&id);
     }
 
-    /// From now on events of the consumer go to `route`; false if the connection is lost.
+    /// Registers `route` for the events of consumer `id`. Returns false if the connection is lost.
     pub(crate) fn add_consumer(&self, id: u64, route: Arc<dyn Route<ToConsumer>>) -> bool {
         let mut routes = self.inner.routes.lock();
         if !routes.lost {
@@ -209,7 +211,7 @@ impl Connection {
         self.inner.routes.lock().consumers.remove(&id);
     }
 
-    /// Writes what waits and closes.
+    /// Closes the connection after the queued output has been written.
     pub(crate) fn close(&self) {
         self.inner.closing.store(true, Ordering::Release);
         self.inner.outgoing_ready.notify_one();
@@ -222,7 +224,8 @@ async fn run(
     buffer: BytesMut,
     shown: Bytes,
 ) {
-    // Whichever ends first ends the other: half a connection is none. What the other had not finished is lost with it.
+    // The first branch to finish ends the connection, because a half-open connection is useless. Unfinished work of the
+    // other branches is dropped.
     let why = tokio::select! {
         why = read(&inner, reader, buffer) => why,
         why = write(&inner, writer) => why,
@@ -236,23 +239,24 @@ async fn run(
     let Routes { requests, producers, consumers, .. } =
         std::mem::replace(&mut *inner.routes.lock(), Routes { lost: true, ..Default::default() });
     for answer in requests.into_values() {
-        // An error means that nobody waits any more.
+        // An error means that the caller has stopped waiting.
         let _ = answer.send(Err(RequestError::Lost { address: inner.address.clone() }));
     }
     producers.into_values().for_each(|producer| producer.on_event(ToProducer::Gone));
     consumers.into_values().for_each(|consumer| consumer.on_event(ToConsumer::Gone));
 }
 
-/// Room for several batches, so that one system call brings many messages.
+/// The size of the read buffer. It holds several batches, so that one system call reads many messages.
 const READ_BYTES: usize = 256 << 10;
 
-/// Answers a server that doubts that the credentials still hold. Without new ones it would close the connection.
+/// Answers each AUTH_CHALLENGE with fresh credentials, without which the server would close the connection. Returns the
+/// reason for failure if they cannot be obtained.
 async fn prove_again(inner: &Inner, mut shown: Bytes) -> String {
     loop {
         inner.challenged.notified().await;
         shown = match inner.credentials.shown(Some(&shown)).await {
             Ok(shown) => shown,
-            Err(error) => return format!("no new credentials: {error}"),
+            Err(error) => return format!("cannot refresh the credentials: {error}"),
         };
         inner.outgoing.lock().command(handshake::answer(&inner.credentials, shown.clone()));
         inner.outgoing_ready.notify_one();
@@ -281,7 +285,7 @@ async fn read(inner: &Inner, mut socket: impl AsyncRead + Unpin, mut buffer: Byt
             buffer.reserve(missing.max(READ_BYTES));
         }
         match socket.read_buf(&mut buffer).await {
-            Ok(0) => return "the server closed it".to_owned(),
+            Ok(0) => return "closed by the server".to_owned(),
             Ok(_) => inner.heard.store(true, Ordering::Relaxed),
             Err(error) => return error.to_string(),
         }
@@ -297,18 +301,18 @@ async fn write(inner: &Inner, mut socket: impl AsyncWrite + Unpin) -> String {
             if let Err(error) = socket.write_all_buf(&mut pieces).await {
                 return error.to_string();
             }
-            // TLS keeps the last record back until it is asked for.
+            // TLS buffers the last record until it is flushed.
             if let Err(error) = socket.flush().await {
                 return error.to_string();
             }
             continue;
         }
         if inner.closing.load(Ordering::Acquire) {
-            // An error means that the peer is gone already.
+            // An error means that the peer has already disconnected.
             let _ = socket.shutdown().await;
-            return "closed here".to_owned();
+            return "closed by the client".to_owned();
         }
-        // Both branches only wake us: nothing is lost when one is dropped.
+        // Both branches only wake this loop, so nothing is lost when one is dropped.
         tokio::select! {
             () = inner.outgoing_ready.notified() => {}
             _ = keep_alive.tick() => match (inner.heard.swap(false, Ordering::Relaxed), asked) {
@@ -319,7 +323,7 @@ async fn write(inner: &Inner, mut socket: impl AsyncWrite + Unpin) -> String {
                     inner.outgoing.lock().command(CommandPing {}.into());
                     asked = true;
                 }
-                (false, true) => return format!("silent for {:?}", KEEP_ALIVE * 2),
+                (false, true) => return format!("keep-alive timeout: no data received for {:?}", KEEP_ALIVE * 2),
             },
         }
     }
@@ -364,14 +368,14 @@ impl Inner {
                 if let Some(id) = request_id(&command) {
                     self.answer(id, Ok(command));
                 }
-                // The rest are notices that nobody here acts on.
+                // All other commands are notifications that this client ignores.
             }
         }
         Ok(())
     }
 
     fn to_producer(&self, id: u64, event: ToProducer) {
-        // Called without the lock: it may register or leave.
+        // The handler is called without the lock, because it may add or remove routes.
         let producer = self.routes.lock().producers.get(&id).cloned();
         if let Some(producer) = producer {
             producer.on_event(event);
@@ -387,13 +391,13 @@ impl Inner {
 
     fn answer(&self, id: u64, answer: Result<Command, RequestError>) {
         if let Some(waiting) = self.routes.lock().requests.remove(&id) {
-            // An error means that nobody waits any more.
+            // An error means that the caller has stopped waiting.
             let _ = waiting.send(answer);
         }
     }
 }
 
-/// The request that a command answers.
+/// Returns the id of the request to which `command` is the response.
 fn request_id(command: &Command) -> Option<u64> {
     match command {
         Command::Success(answer) => Some(answer.request_id),

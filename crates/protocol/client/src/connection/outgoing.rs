@@ -1,4 +1,4 @@
-//! What waits to be written: small commands joined, payloads as they are.
+//! The write queue of a connection. Small commands are coalesced, and large payloads are queued without copying.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -7,13 +7,14 @@ use bytes::{Buf, Bytes, BytesMut};
 use pulsar_proto::Command;
 use pulsar_proto::frame::encode_command;
 
-/// Filled by whoever has something to say, emptied by the connection's task.
+/// Bytes that wait to be written. Producers, consumers and requests fill the queue, and the connection's task drains
+/// it.
 ///
-/// Bounded by what fills it: producers by their pending queues, consumers by their permits.
+/// The queue has no limit of its own: producers are bounded by their pending queues, and consumers by their permits.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
     pieces: VecDeque<Bytes>,
-    /// What came since the last payload.
+    /// The bytes appended since the last payload that was queued without copying.
     tail: BytesMut,
 }
 
@@ -32,7 +33,7 @@ impl Outgoing {
         self.pieces.push_back(payload);
     }
 
-    /// Takes everything.
+    /// Removes and returns all queued bytes.
     pub(super) fn take(&mut self) -> Pieces {
         let mut pieces = std::mem::take(&mut self.pieces);
         if !self.tail.is_empty() {
@@ -43,10 +44,10 @@ impl Outgoing {
     }
 }
 
-/// A piece of its own costs more than copying as many bytes.
+/// Payloads smaller than this many bytes are copied, which is cheaper than a separate buffer in a vectored write.
 const COPIED: usize = 512;
 
-/// Pieces that are written by one system call for many.
+/// A list of buffers for vectored writes.
 #[derive(Debug)]
 pub(super) struct Pieces {
     pieces: VecDeque<Bytes>,
@@ -68,7 +69,7 @@ impl Buf for Pieces {
     }
 
     fn advance(&mut self, mut count: usize) {
-        assert!(count <= self.remaining, "nobody writes more than there is");
+        assert!(count <= self.remaining, "cannot advance past the end of the buffers");
         self.remaining -= count;
         while let Some(piece) = self.pieces.front_mut() {
             let of_piece = count.min(piece.len());

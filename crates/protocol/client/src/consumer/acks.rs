@@ -1,6 +1,7 @@
-//! Which acknowledgements are owed to the server. No I/O.
+//! Tracks and groups the acknowledgements that are still to be sent to the server. This module does no I/O.
 //!
-//! A server acknowledges entries; a batch is acknowledged when its last message is (or, on request, message by message).
+//! The server tracks whole entries, so a batch is acknowledged once all its messages are, unless batch index
+//! acknowledgement is enabled.
 
 use std::time::Duration;
 
@@ -9,12 +10,12 @@ use pulsar_proto::proto::MessageIdData;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
-/// When acknowledgements are sent.
+/// The settings for grouping acknowledgements.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Grouping {
-    /// Zero: each at once.
+    /// How long an acknowledgement waits for others. Zero sends each one immediately.
     pub(super) delay: Duration,
-    /// Tell the server about parts of batches, too.
+    /// Whether partly acknowledged batches are also reported to the server.
     pub(super) batch_index: bool,
 }
 
@@ -25,7 +26,7 @@ pub(super) enum AckCommand {
     Cumulative(MessageIdData),
 }
 
-/// As many in one command as the original's clients send.
+/// The number of acknowledgements that fills a group, as in Pulsar's clients.
 const GROUP: usize = 1000;
 
 #[derive(Debug)]
@@ -33,14 +34,14 @@ pub(super) struct Acks {
     grouping: Grouping,
     individual: Vec<MessageIdData>,
     cumulative: Option<MessageIdData>,
-    /// Batches of which something was handed out and something is not acknowledged.
+    /// The batches that have been delivered at least in part and still contain unacknowledged messages.
     batches: FxHashMap<Entry, Batch>,
-    /// Of those, the ones of which something was acknowledged since the last command.
+    /// The entries in `batches` that have had a message acknowledged since the last command.
     touched: Vec<Entry>,
     due: Option<Instant>,
 }
 
-/// Ledger and entry.
+/// The position of an entry: ledger id and entry id.
 pub(super) type Entry = (i64, i64);
 
 #[derive(Debug)]
@@ -63,7 +64,8 @@ impl Acks {
         }
     }
 
-    /// A batch of `size` messages begins to be handed out; `server`: what the server says is not acknowledged (nothing: all).
+    /// Starts tracking a batch of `size` messages. `server` is the server's bit set of unacknowledged messages; empty
+    /// means all of them.
     pub(super) fn begin_batch(&mut self, id: Id, size: u32, server: &[i64]) {
         let batch = self.batches.entry((id.ledger_id, id.entry_id)).or_insert_with(|| Batch {
             unacked: BitSet::full(size),
@@ -76,12 +78,12 @@ impl Acks {
         }
     }
 
-    /// Whether a message of a batch still is to be handed out.
+    /// Returns whether message `index` of a batch is unacknowledged and must therefore be delivered.
     pub(super) fn is_unacked(&self, entry: Entry, index: u32) -> bool {
         self.batches.get(&entry).is_some_and(|batch| batch.unacked.contains(index))
     }
 
-    /// Acknowledges one message. Returns whether anything is owed to the server now.
+    /// Acknowledges one message. Returns whether this produced an acknowledgement to send.
     pub(super) fn individual(&mut self, id: Id, batch_size: u32, now: impl FnOnce() -> Instant) -> bool {
         let entry = (id.ledger_id, id.entry_id);
         match u32::try_from(id.batch_index).ok().filter(|_| batch_size > 0) {
@@ -90,7 +92,7 @@ impl Acks {
                 self.individual.push(id.into());
             }
             Some(index) => {
-                // Given back to the server in the meantime: it will come again.
+                // The batch has since been scheduled for redelivery, so the message will arrive again.
                 let Some(batch) = self.batches.get_mut(&entry) else { return false };
                 batch.unacked.remove(index);
                 if batch.unacked.is_empty() {
@@ -109,18 +111,19 @@ impl Acks {
         self.owe(now)
     }
 
-    /// Acknowledges entries together with the message that is acknowledged next.
+    /// Queues acknowledgements for whole entries. They are sent with the next acknowledged message.
     pub(super) fn whole_entries(&mut self, ids: Vec<Id>) {
         self.individual.extend(ids.into_iter().map(MessageIdData::from));
     }
 
-    /// Acknowledges everything up to and with a message. Returns whether anything is owed to the server now.
+    /// Acknowledges everything up to and including a message. Returns whether there is an acknowledgement to send.
     pub(super) fn cumulative(&mut self, id: Id, batch_size: u32, now: impl FnOnce() -> Instant) -> bool {
         let entry = (id.ledger_id, id.entry_id);
         self.batches.retain(|before, _| *before >= entry);
         let index = u32::try_from(id.batch_index).ok().filter(|_| batch_size > 0);
         let rest = index.and_then(|index| {
-            // Nothing is known of a batch that was given back in the meantime: what lies behind the message is still to come.
+            // A batch that has since been scheduled for redelivery is not tracked, so assume that its later messages
+            // are unacknowledged.
             let mut whole = BitSet::full(batch_size);
             let unacked = self.batches.get_mut(&entry).map_or(&mut whole, |batch| &mut batch.unacked);
             unacked.remove_through(index);
@@ -132,16 +135,16 @@ impl Acks {
                 batch_size: i32::try_from(batch_size).ok(),
                 ..MessageIdData::from(Id { batch_index: -1, ..id })
             },
-            // The batch is not done: everything before it is.
+            // The batch is only partly acknowledged, so acknowledge up to the preceding entry.
             Some(_) => Id { entry_id: id.entry_id - 1, batch_index: -1, ..id }.into(),
             None => {
                 self.batches.remove(&entry);
                 Id { batch_index: -1, ..id }.into()
             }
         };
-        // The furthest counts, whichever comes last. No set: the whole entry.
+        // The highest position wins, regardless of call order. An empty ack set covers the whole entry.
         let is_behind = |owed: &MessageIdData| {
-            // Signed: before the first entry of a ledger lies -1.
+            // Compare as signed numbers, because the position before the first entry of a ledger is -1.
             let at = |id: &MessageIdData| (id.ledger_id as i64, id.entry_id as i64);
             at(owed) > at(&up_to) || (at(owed) == at(&up_to) && owed.ack_set.is_empty())
         };
@@ -158,18 +161,19 @@ impl Acks {
         true
     }
 
-    /// A whole entry that nobody here answers for any more. Returns which messages of a batch were not acknowledged.
+    /// Stops tracking an entry. If it is a batch, returns the set of its unacknowledged messages.
     pub(super) fn forget(&mut self, entry: Entry) -> Option<BitSet> {
         self.batches.remove(&entry).map(|batch| batch.unacked)
     }
 
-    /// All entries may come again from the beginning, here or elsewhere.
+    /// Stops tracking all batches, because they may be redelivered in full to this or another consumer.
     pub(super) fn forget_batches(&mut self) {
         self.batches.clear();
         self.touched.clear();
     }
 
-    /// When commands must be taken; at once if a group is full.
+    /// Returns the time at which the pending acknowledgements must be sent. The caller sends them earlier if the group
+    /// is full.
     pub(super) fn due(&self) -> Option<Instant> {
         self.due
     }
@@ -178,7 +182,7 @@ impl Acks {
         self.grouping.delay.is_zero() || self.individual.len() >= GROUP
     }
 
-    /// Takes everything that is owed.
+    /// Moves all pending acknowledgements into `out` as commands.
     pub(super) fn take(&mut self, out: &mut Vec<AckCommand>) {
         self.due = None;
         out.extend(self.cumulative.take().map(AckCommand::Cumulative));
@@ -197,7 +201,7 @@ impl Acks {
     }
 }
 
-/// Bits of a batch, in words as the protocol sends them.
+/// One bit per message of a batch, stored in 64-bit words as on the wire.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct BitSet {
     words: Vec<i64>,
@@ -250,8 +254,9 @@ mod tests {
         Instant::now()
     }
 
-    /// `b1=3`: batch in entry 1 of 3 messages begins; `a1` acknowledges entry 1, `a1.2` its message 2; `c…` the same
-    /// cumulatively; `!`: what is owed is taken. Expected: `i` individual, `c` cumulative, `/` what is left of a batch.
+    /// Events: `b1=3` starts a batch of 3 messages in entry 1, `a1` acknowledges entry 1, `a1.2` acknowledges its
+    /// message 2, `c…` acknowledges cumulatively, and `!` takes the pending commands. Expected: `i` is an individual
+    /// and `c` a cumulative acknowledgement; `/` is followed by the batch's unacknowledged bits.
     fn check(batch_index: bool, events: &str, expected: &str) {
         let mut acks = Acks::new(Grouping { delay: Duration::from_millis(100), batch_index });
         let mut taken = Vec::new();
@@ -312,12 +317,12 @@ mod tests {
         check(false, "b1=3 c1.1 !", "c0");
         check(false, "b1=3 c1.1 c1.2 !", "c1");
         check(false, "b1=3 b2=3 c2.0 a1.0 !", "c1");
-        // Came again after a reconnection: nothing of it is known any more.
+        // After a reconnection, the batch is no longer tracked.
         check(false, "a1.0 !", "");
         check(false, "c1.1 !", "c0");
         check(false, "c1.2 !", "c1");
         check(false, "c1.2 c1.0 !", "c1");
-        // Everything before the ledger.
+        // The position before the first entry of the ledger is -1.
         check(false, "b0=2 c0.0 !", "c18446744073709551615");
         check(false, "b0=2 c0.0 c0.1 !", "c0");
     }

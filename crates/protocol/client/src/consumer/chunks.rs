@@ -1,4 +1,4 @@
-//! Joins messages that were sent in chunks because they were too large for one entry. No I/O.
+//! Reassembles messages that were split into chunks because they were too large for one entry. This module does no I/O.
 
 use std::collections::VecDeque;
 
@@ -11,36 +11,38 @@ use super::acks::Entry;
 /// One chunk as its metadata describes it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Chunk<'a> {
-    /// What the chunks of one message have in common.
+    /// The id shared by all chunks of one message.
     pub(super) uuid: &'a str,
-    /// Counts from 0.
+    /// The index of the chunk, counted from 0.
     pub(super) index: i32,
     pub(super) count: i32,
     pub(super) id: Id,
 }
 
-/// What a chunk led to.
+/// The result of adding a chunk.
 #[derive(Debug, PartialEq)]
 pub(super) enum Joined {
-    /// It was the last one: the whole payload, as it was before it was cut.
+    /// The chunk was the last one. The value is the reassembled payload.
     Whole(Bytes),
-    /// Others are to come.
+    /// More chunks are expected.
     More,
-    /// One before it is missing. It was sent again, or it comes again with the others.
+    /// The chunk is not the next expected one. It is either a duplicate or will be redelivered with the other chunks.
     Stray,
-    /// The message would be larger than the limit; nothing of it is kept.
+    /// The message would exceed the size limit and has been discarded.
     TooLarge,
 }
 
-/// As many as the original's clients join at a time; beyond it the oldest is given up (and comes again).
+/// The maximum number of messages being reassembled at once, as in Pulsar's clients. Beyond it, the oldest is dropped
+/// and later redelivered.
 const MAX_JOINING: usize = 10;
 
 #[derive(Debug)]
 pub(super) struct Chunks {
     limit_bytes: usize,
-    /// Oldest first.
+    /// The incomplete messages, oldest first.
     joining: VecDeque<Joining>,
-    /// The chunks before the last one, by the last one's entry: they are acknowledged together.
+    /// The ids of the earlier chunks of each complete message, keyed by the entry of its last chunk. They are
+    /// acknowledged together.
     whole: FxHashMap<Entry, Vec<Id>>,
 }
 
@@ -52,15 +54,16 @@ struct Joining {
 }
 
 impl Chunks {
-    /// `limit_bytes`: of a whole message.
+    /// Creates an empty buffer. `limit_bytes` is the maximum size of a reassembled message.
     pub(super) fn new(limit_bytes: usize) -> Self {
         Chunks { limit_bytes, joining: VecDeque::new(), whole: FxHashMap::default() }
     }
 
-    /// `copies`: entries that hold what another entry holds, too, because their producer sent them again.
+    /// Adds a chunk. The ids of entries that duplicate another entry, because the producer resent them, are appended to
+    /// `copies`.
     pub(super) fn add(&mut self, chunk: Chunk<'_>, payload: &[u8], copies: &mut Vec<Id>) -> Joined {
         if chunk.index == 0 {
-            // From the beginning again; delivered again, or sent again.
+            // The message restarts from its first chunk, because it was redelivered or resent.
             if let Some(place) = self.place(chunk.uuid) {
                 let ids = self.joining.remove(place).map(|joining| joining.ids).unwrap_or_default();
                 if !ids.contains(&chunk.id) {
@@ -104,18 +107,18 @@ impl Chunks {
         self.joining.iter().position(|joining| joining.uuid == uuid)
     }
 
-    /// The chunks that go with the last one of a message, which is done with.
+    /// Removes and returns the ids of the earlier chunks of the message whose last chunk is in entry `last`.
     pub(super) fn take(&mut self, last: Entry) -> Vec<Id> {
-        // Almost always there are none at all.
+        // Fast path: there are almost never any chunked messages.
         if self.whole.is_empty() { Vec::new() } else { self.whole.remove(&last).unwrap_or_default() }
     }
 
-    /// Everything up to here is done with.
+    /// Forgets all complete messages up to and including entry `last`.
     pub(super) fn forget_through(&mut self, last: Entry) {
         self.whole.retain(|entry, _| *entry > last);
     }
 
-    /// Everything that is not whole comes again from its beginning.
+    /// Discards all incomplete messages, which will be redelivered from their first chunk.
     pub(super) fn restart(&mut self) {
         self.joining.clear();
     }
@@ -127,8 +130,8 @@ mod tests {
 
     use super::{Chunk, Chunks, Joined};
 
-    /// `a0/3`: chunk 0 of 3 of message `a`, each in an entry of its own. Expected: `=` with the joined payload, `.` more to come,
-    /// `?` a stray, `!` too large, behind it entries that are copies.
+    /// Input: `a0/3` is chunk 0 of 3 of message `a`, each in its own entry. Expected: `=` with the reassembled payload,
+    /// `.` for more to come, `?` for out of order, `!` for too large; `-N` lists the entries that are duplicates.
     fn check(chunks: &str, expected: &str) {
         let mut joiner = Chunks::new(8);
         let told: Vec<String> = chunks

@@ -1,7 +1,10 @@
-//! What a consumer of one topic or partition hands out, what it owes the server, and where it goes on. No I/O.
+//! The state machine of a consumer of one topic or partition: message delivery, permits, acknowledgements and the
+//! position to resume from. This module does no I/O.
 //!
-//! **Invariant:** permits given minus messages arrived is never above the receiver queue.
-//! **Invariant:** acknowledgements are sent before permits after a reconnection, so that what is acknowledged is not sent again.
+//! **Invariant:** permits granted minus messages received never exceeds the receiver queue size.
+//!
+//! **Invariant:** after a reconnection, acknowledgements are sent before permits, so that acknowledged messages are not
+//! redelivered.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -24,37 +27,37 @@ use super::chunks::{Chunk, Chunks, Joined};
 use crate::error::ReceiveError;
 use crate::message::{EntryInfo, Message, MessageId};
 
-/// What never changes while the consumer is open.
+/// The settings of one partition's consumer. They do not change while it is open.
 #[derive(Debug, Clone)]
 pub(super) struct Rules {
     pub(super) topic: Arc<str>,
     pub(super) part: u32,
-    /// Messages that may be on their way or waiting here. At least 1.
+    /// The maximum number of messages in flight or buffered. At least 1.
     pub(super) receiver_queue: u32,
     pub(super) grouping: Grouping,
     pub(super) redelivery_delay: Duration,
-    /// Entries may go to other consumers after a reconnection.
+    /// Whether the subscription is shared, so that entries may go to other consumers after a reconnection.
     pub(super) is_shared: bool,
     pub(super) max_message_bytes: usize,
 }
 
-/// Where a consumer that the server does not remember begins.
+/// The start position of a non-durable consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Start {
     pub(crate) id: Id,
-    /// With the message itself.
+    /// Whether the message `id` itself is delivered.
     pub(crate) inclusive: bool,
 }
 
 impl Start {
-    /// Whether it begins behind this message.
+    /// Returns whether the start position is after `message`, which must then be skipped.
     fn is_behind(self, message: Id) -> bool {
-        // Behind everything there is now: what comes is newer.
+        // The start is "latest", so every message that arrives is new.
         if self.id.ledger_id == i64::MAX {
             return false;
         }
         let entry = (message.ledger_id, message.entry_id).cmp(&(self.id.ledger_id, self.id.entry_id));
-        // No place in the batch named: the whole entry is meant.
+        // Without a batch index, the start id refers to the whole entry.
         let place = match self.id.batch_index < 0 {
             true => Ordering::Equal,
             false => message.batch_index.cmp(&self.id.batch_index),
@@ -67,25 +70,25 @@ impl Start {
     }
 }
 
-/// What the shell has to do, in this order.
+/// An action for the driver. Effects must be performed in order.
 #[derive(Debug, PartialEq)]
 pub(super) enum Effect {
     Flow {
         permits: u32,
     },
     Ack(AckCommand),
-    /// Acknowledges an entry that nobody can read, with the reason.
+    /// Acknowledge a corrupt entry and report the validation error.
     Discard {
         id: MessageIdData,
         why: ValidationError,
     },
-    /// Nothing named: everything.
+    /// Request redelivery of these messages, or of all unacknowledged messages if the list is empty.
     Redeliver(Vec<MessageIdData>),
-    /// There is something to hand out.
+    /// Wake the receivers, because a message or an error is available.
     Arrived,
-    /// Call [`Core::on_time`] then, at the latest.
+    /// Call [`Core::on_time`] no later than this time.
     WakeAt(Instant),
-    /// The connection is gone: subscribe again.
+    /// The connection is lost: subscribe again, or stop if the consumer is closed.
     Reconnect,
 }
 
@@ -101,20 +104,22 @@ pub(super) struct Core {
     link: Link,
     queue: VecDeque<(CommandMessage, PayloadBlock)>,
     current: Option<Unpacking>,
-    /// Messages taken from the queue that the server has no permits for yet.
+    /// The number of consumed messages whose permits have not yet been returned to the server.
     taken: u32,
     acks: Acks,
     chunks: Chunks,
-    /// Given back; with the time when the server is told. The delay is always the same, so they are in order.
+    /// The negatively acknowledged entries, each with the time at which to request its redelivery. The delay is
+    /// constant, so the queue is sorted by time.
     nacks: VecDeque<(Instant, Id)>,
-    /// How often everything was given back. The server says with each message how often it had heard that.
+    /// The consumer epoch: the number of times redelivery of all messages was requested. The server tags each message
+    /// with the latest value that it has received.
     rewinds: u64,
-    /// Readers only.
+    /// The position to resume from. Set only for readers and other non-durable consumers.
     start: Option<Start>,
     wake_at: Option<Instant>,
 }
 
-/// A batch of which some messages were handed out.
+/// A batch whose messages are being delivered.
 struct Unpacking {
     entry: Arc<EntryInfo>,
     id: Id,
@@ -122,11 +127,12 @@ struct Unpacking {
     next_index: u32,
     messages: BatchReader,
     first_sequence_id: u64,
-    /// What the server says is not acknowledged; empty: everything. Only that has cost permits.
+    /// The server's bit set of unacknowledged messages; empty means all of them. Only these messages used up permits.
     ack_set: Vec<i64>,
-    /// Permits that the rest has cost.
+    /// The number of permits used up by the messages that are not yet delivered.
     permits_left: u32,
-    /// The batch was refused meanwhile. The rest is handed out all the same, or it would come behind later messages: these messages.
+    /// The unacknowledged messages of the batch, if it was negatively acknowledged during delivery. They are still
+    /// delivered now, because otherwise they would arrive after later messages.
     refused: Option<BitSet>,
 }
 
@@ -149,8 +155,8 @@ impl Core {
         }
     }
 
-    /// Subscribed on a (new) connection: what was not handed out comes again, and the server knows of no permits. `told`: what
-    /// [`rewinds`](Self::rewinds) said when the subscription was asked for.
+    /// Handles a successful subscription on a new connection. Undelivered messages will be sent again, and the server
+    /// holds no permits. `sent_consumer_epoch` is the value of [`rewinds`](Self::rewinds) when SUBSCRIBE was sent.
     pub(super) fn connected(&mut self, epoch: u64, told: Option<u64>, out: &mut Vec<Effect>) {
         if self.is_closed() {
             return;
@@ -162,7 +168,8 @@ impl Core {
         }
         self.send_acks(out);
         if told != self.rewinds() {
-            // Everything was given back in the meantime. Without a word of it, all that comes would pass for older.
+            // Redelivery of all messages was requested while subscribing. The server must learn the new consumer epoch,
+            // or all its messages would be dropped as stale.
             out.push(Effect::Redeliver(Vec::new()));
         }
         out.push(Effect::Flow { permits: self.rules.receiver_queue });
@@ -175,7 +182,7 @@ impl Core {
         }
     }
 
-    /// What was not handed out. Returns how many messages that is.
+    /// Discards all undelivered messages and returns their number.
     fn drop_queue(&mut self) -> u32 {
         self.chunks.restart();
         let waiting =
@@ -197,13 +204,14 @@ impl Core {
         matches!(self.link, Link::Up { epoch: up } if up == epoch)
     }
 
-    /// Where the server is to begin; readers only. It begins with the entry that is named; what is too much is skipped here.
+    /// Returns the start position for SUBSCRIBE (non-durable consumers only). The server starts at that entry, and the
+    /// client skips any messages before the exact position.
     pub(super) fn start(&self) -> Option<MessageIdData> {
         self.start.map(|start| start.id.into())
     }
 
-    /// What the server is told beside a redelivery or a subscription. Where order is not promised, what was on its way is as good as
-    /// what comes again.
+    /// Returns the consumer epoch to send with a subscription or redelivery request. Shared subscriptions have none:
+    /// they do not guarantee order, so an in-flight message is as good as a redelivered one.
     pub(super) fn rewinds(&self) -> Option<u64> {
         (!self.rules.is_shared).then_some(self.rewinds)
     }
@@ -212,7 +220,8 @@ impl Core {
         if !self.is_up(epoch) {
             return;
         }
-        // It was on its way when everything was given back, and comes again behind those before it.
+        // Drop a message that was in flight when redelivery of all messages was requested. It will arrive again in the
+        // correct order.
         if message.consumer_epoch.is_some_and(|heard| Some(heard) < self.rewinds()) {
             self.took(permits(&message, &block), out);
         } else {
@@ -221,7 +230,7 @@ impl Core {
         }
     }
 
-    /// The next message, if there is one.
+    /// Returns the next message, if one is available.
     pub(super) fn next(&mut self, out: &mut Vec<Effect>) -> Option<Result<Message, ReceiveError>> {
         loop {
             if let Some(current) = &mut self.current {
@@ -276,13 +285,14 @@ impl Core {
 
     fn took(&mut self, messages: u32, out: &mut Vec<Effect>) {
         self.taken = self.taken.saturating_add(messages);
-        // Half a queue at a time: often enough to keep it filled, seldom enough to cost nothing.
+        // Permits are returned half a queue at a time, which keeps the queue filled while sending few FLOW commands.
         if self.taken >= self.rules.receiver_queue.div_ceil(2) && self.is_connected() {
             out.push(Effect::Flow { permits: std::mem::take(&mut self.taken) });
         }
     }
 
-    /// Gives up an entry: the server is told why, so that it neither comes again nor is lost silently.
+    /// Discards a corrupt entry and reports the reason to the server, so that the entry is neither redelivered nor lost
+    /// silently.
     fn discard(
         &mut self,
         id: Id,
@@ -343,7 +353,7 @@ impl Core {
         });
         if peek.is_batch() {
             let size = peek.messages();
-            // The number is a stranger's word, and what is remembered of a batch grows with it.
+            // The count comes from an untrusted producer, and the state kept for a batch grows with it.
             if payload.len() / SMALLEST_RECORD_BYTES < size as usize {
                 return Err(deserialize(format!("a batch of {} bytes cannot hold {size} messages", payload.len())));
             }
@@ -376,14 +386,14 @@ impl Core {
         }))
     }
 
-    /// Acknowledges one message, in the next group.
+    /// Acknowledges one message with the next group.
     pub(super) fn acknowledge(&mut self, id: MessageId, now: impl FnOnce() -> Instant, out: &mut Vec<Effect>) {
         if self.owe(id, now) {
             self.group_acks(out);
         }
     }
 
-    /// Returns whether the server is to hear of it.
+    /// Records an acknowledgement and returns whether there is something to send to the server.
     fn owe(&mut self, id: MessageId, now: impl FnOnce() -> Instant) -> bool {
         let chunks = self.chunks.take((id.id.ledger_id, id.id.entry_id));
         let chunked = !chunks.is_empty();
@@ -391,8 +401,8 @@ impl Core {
         self.acks.individual(id.id, id.batch_size, now) || chunked
     }
 
-    /// Acknowledges one message, for a shell that waits for the server's word: with everything that is owed, it is to be sent by
-    /// requests. `None`: there is no connection, and it stays owed.
+    /// Acknowledges one message for a caller that waits for confirmation. Returns all pending acknowledgements, which
+    /// the driver must send as requests. Returns `None` if there is no connection, in which case they stay pending.
     pub(super) fn acknowledge_now(
         &mut self,
         id: MessageId,
@@ -402,7 +412,7 @@ impl Core {
         self.take_acks(if owed { Acknowledged::Stored } else { Acknowledged::WithItsBatch })
     }
 
-    /// The same up to and with one message.
+    /// Like [`acknowledge_now`](Self::acknowledge_now), but acknowledges everything up to and including the message.
     pub(super) fn acknowledge_cumulative_now(
         &mut self,
         id: MessageId,
@@ -415,7 +425,7 @@ impl Core {
         self.take_acks(if in_part && !is_last { Acknowledged::WithItsBatch } else { Acknowledged::Stored })
     }
 
-    /// Acknowledges everything up to and with one message, in the next group.
+    /// Acknowledges everything up to and including a message with the next group.
     pub(super) fn acknowledge_cumulative(
         &mut self,
         id: MessageId,
@@ -436,7 +446,7 @@ impl Core {
         }
     }
 
-    /// Sends everything that is owed, now. Without a connection it stays owed.
+    /// Sends all pending acknowledgements now. Without a connection they stay pending.
     pub(super) fn send_acks(&mut self, out: &mut Vec<Effect>) {
         let mut commands = Vec::new();
         if self.is_connected() {
@@ -454,7 +464,8 @@ impl Core {
         Some((outcome, commands))
     }
 
-    /// Gives a message (with its whole batch) back; the server sends it again after the delay.
+    /// Negatively acknowledges a message and its whole batch. The server redelivers the entry after the redelivery
+    /// delay.
     pub(super) fn negative_acknowledge(&mut self, id: MessageId, now: Instant, out: &mut Vec<Effect>) {
         let entry = Id { batch_index: -1, ..id.id };
         if self.nacks.iter().any(|(_, waiting)| *waiting == entry) {
@@ -472,7 +483,7 @@ impl Core {
         self.wake_by(at, out);
     }
 
-    /// Gives everything unacknowledged back, now.
+    /// Requests immediate redelivery of all unacknowledged messages.
     pub(super) fn redeliver_all(&mut self, out: &mut Vec<Effect>) {
         let owed = self.taken;
         let dropped = self.drop_queue();
@@ -489,11 +500,12 @@ impl Core {
         }
     }
 
-    /// Sends the acknowledgements and redeliveries whose time has come.
+    /// Sends the acknowledgements and redelivery requests that are due.
     pub(super) fn on_time(&mut self, now: Instant, out: &mut Vec<Effect>) {
         self.wake_at = None;
         if !self.is_connected() {
-            // Acknowledgements wait for the connection; what is to come again comes again by itself.
+            // Acknowledgements wait for the next connection. Negatively acknowledged messages are redelivered after a
+            // reconnection anyway.
             self.nacks.clear();
             return;
         }
@@ -521,7 +533,7 @@ impl Core {
         }
     }
 
-    /// What is owed is sent; what has arrived is not handed out any more.
+    /// Closes the consumer. Pending acknowledgements are sent, and buffered messages are discarded.
     pub(super) fn close(&mut self, why: ReceiveError, out: &mut Vec<Effect>) {
         if !self.is_closed() {
             self.send_acks(out);
@@ -535,20 +547,20 @@ impl Core {
 enum Opened {
     Single(Message),
     Batch(Unpacking),
-    /// Not the last of its message.
+    /// A chunk that does not complete its message.
     Chunk,
 }
 
 enum Unreadable {
-    /// By nobody, ever.
+    /// The entry is corrupt, and no client will ever be able to read it.
     Damaged(ValidationError, String),
-    /// Somebody else may be able to: it stays unacknowledged.
+    /// This client cannot read the entry but another one might, so it stays unacknowledged.
     NotHere(String),
 }
 
 enum Unpacked {
     Message(Message),
-    /// A message that is not to be handed out (again); what it has cost.
+    /// A message that must not be delivered, with the number of permits that it used up.
     Skip {
         permits: u32,
     },
@@ -598,10 +610,11 @@ fn schema_version(bytes: Option<&[u8]>) -> Option<i64> {
     bytes.and_then(|bytes| bytes.try_into().ok()).map(i64::from_be_bytes)
 }
 
-/// Size and metadata of a message without a body.
+/// The minimum size of a batch record: the size field and the metadata of a message with an empty body.
 const SMALLEST_RECORD_BYTES: usize = 4 + 2;
 
-/// How many permits an entry has cost: what it holds, without what the server knows to be acknowledged.
+/// Returns the number of permits that an entry used up: its message count, excluding messages that the server knows to
+/// be acknowledged.
 fn permits(message: &CommandMessage, block: &PayloadBlock) -> u32 {
     if !message.ack_set.is_empty() {
         return message.ack_set.iter().map(|word| word.count_ones()).sum();

@@ -1,3 +1,5 @@
+//! Table-driven tests of the consumer state machine.
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -69,9 +71,9 @@ impl World {
         World { core: Core::new(rules, from), start: now, now, handed_out: Vec::new(), seen: Vec::new(), told: None }
     }
 
-    /// `m1`: entry 1 arrives; `b1=3`: as a batch of three; `b1=3/6`: of which the server says that 1 and 2 are unacknowledged;
-    /// `?`: whatever is here is handed out; `a0`, `c0`, `n0`: the first message handed out is acknowledged, cumulatively,
-    /// or negatively.
+    /// Applies one event. `m1`: entry 1 arrives. `b1=3`: it arrives as a batch of three. `b1=3/6`: the server also
+    /// reports messages 1 and 2 as unacknowledged. `?`: all buffered messages are delivered. `a0`, `c0`, `n0`: the
+    /// first delivered message is acknowledged individually, cumulatively or negatively.
     fn event(&mut self, event: &str) {
         let mut out = Vec::new();
         let (kind, rest) = event.split_at(1);
@@ -93,19 +95,19 @@ impl World {
                 let block = chunk(index.parse().unwrap(), count.parse().unwrap());
                 self.arrives(entry.parse().unwrap(), block, Vec::new(), &mut out);
             }
-            // Damaged on its way.
+            // An entry that was corrupted in transit.
             "d" => {
                 let mut bytes = single(number()).into_bytes().to_vec();
                 *bytes.last_mut().unwrap() ^= 1;
                 self.arrives(number(), PayloadBlock::parse(bytes.into()).unwrap(), Vec::new(), &mut out);
             }
-            // Sent before the server heard that everything was given back.
+            // An entry that was sent before the server received the request to redeliver everything.
             "o" => {
                 let message_id = MessageIdData { ledger_id: 5, entry_id: number(), ..Default::default() };
                 let message = CommandMessage { message_id, consumer_epoch: Some(0), ..Default::default() };
                 self.core.message(0, message, single(number()), &mut out);
             }
-            // Only the next one.
+            // Delivers only the next message.
             "1" => {
                 if let Some(Ok(message)) = self.core.next(&mut out) {
                     self.seen.push(String::from_utf8(message.payload.to_vec()).unwrap());
@@ -131,7 +133,7 @@ impl World {
             }
             "a" => self.core.acknowledge(self.handed_out[number() as usize], || now, &mut out),
             "c" => self.core.acknowledge_cumulative(self.handed_out[number() as usize], || now, &mut out),
-            // The same with a receipt: what goes with requests is shown in brackets.
+            // Confirmed acknowledgements. The commands that are sent as requests are shown in brackets.
             "A" | "C" => {
                 let id = self.handed_out[number() as usize];
                 let taken = match kind {
@@ -146,7 +148,8 @@ impl World {
                 });
             }
             "n" => self.core.negative_acknowledge(self.handed_out[number() as usize], now, &mut out),
-            // The subscription is asked for, and told how often everything was given back; without it, just before the answer.
+            // SUBSCRIBE is sent with the current consumer epoch. Without this event, it counts as sent just before the
+            // response (`^`).
             "s" => self.told = Some(self.core.rewinds()),
             "^" => {
                 let told = self.told.take().unwrap_or_else(|| self.core.rewinds());
@@ -155,7 +158,7 @@ impl World {
             "v" => self.core.disconnected(number(), &mut out),
             "R" => self.core.redeliver_all(&mut out),
             "x" => self.core.close(ReceiveError::Closed, &mut out),
-            // Milliseconds since the beginning.
+            // Sets the clock to this many milliseconds after the start.
             "@" => {
                 self.now = self.start + Duration::from_millis(number());
                 self.core.on_time(self.now, &mut out);
@@ -209,9 +212,9 @@ fn permits_follow_what_is_handed_out_by_half_a_queue() {
     check("^0 m1 m2 m3 m4", "flow4");
     check("^0 m1 ?", "flow4 1");
     check("^0 m1 m2 ? m3 ? m4 ?", "flow4 1 2 flow2 3 4 flow2");
-    // A batch may bring more than there were permits.
+    // A batch may contain more messages than there were permits.
     check("^0 b1=6 ?", "flow4 1.0 1.1 1.2 1.3 1.4 1.5 flow2 flow2 flow2");
-    // What the server knows to be acknowledged is not handed out and has cost nothing.
+    // Messages that the server knows to be acknowledged are not delivered and use no permits.
     check("^0 b1=3/6 ?", "flow4 1.1 1.2 flow2");
     check("^0 b1=3/2 m2 ?", "flow4 1.1 2 flow2");
 }
@@ -231,7 +234,7 @@ fn who_waits_for_a_receipt_has_everything_sent_that_is_owed() {
     let at_once = Rules { grouping: Grouping { delay: Duration::ZERO, batch_index: false }, ..rules() };
     check_with(at_once, None, "^0 m1 ? A0", "flow4 1 Stored[i1]");
     check("^0 m1 m2 ? a0 A1 @100", "flow4 1 2 flow2 Stored[i1,2]");
-    // What is acknowledged without a receipt afterwards still goes in its time.
+    // A later unconfirmed acknowledgement is still sent when its group is due.
     check("^0 m1 m2 ? A0 a1 @100", "flow4 1 2 flow2 Stored[i1] i2");
     check("^0 m1 m2 ? C1", "flow4 1 2 flow2 Stored[c2]");
     check("^0 b1=2 ? A0 A1", "flow4 1.0 1.1 flow2 WithItsBatch[] Stored[i1]");
@@ -244,9 +247,9 @@ fn who_waits_for_a_receipt_has_everything_sent_that_is_owed() {
 fn after_a_reconnection_acknowledgements_go_first_and_the_rest_comes_again() {
     check("^0 m1 m2 m3 ? a0 v0 ^1 m2 m3 ?", "flow4 1 2 3 flow2 reconnect i1 flow4 2 3 flow2");
     check("^0 m1 m2 v0 ? ^1 m1 ?", "flow4 reconnect 1 2 flow4 1");
-    // Of a batch, what was acknowledged here is not handed out again on a subscription of our own …
+    // On an exclusive subscription, batch messages that were acknowledged locally are not delivered again.
     check("^0 b1=3 ? a0 a2 v0 ^1 b1=3 ? a1 @100", "flow4 1.0 1.1 1.2 flow2 reconnect flow4 1.1 flow2 i1");
-    // … and is on a shared one, where another consumer may have got the batch in the meantime.
+    // On a shared subscription they are, because another consumer may have received the batch in the meantime.
     let shared = Rules { is_shared: true, ..rules() };
     check_with(shared, None, "^0 b1=2 ? a0 v0 ^1 b1=2 ?", "flow4 1.0 1.1 flow2 reconnect flow4 1.0 1.1 flow2");
 }
@@ -264,12 +267,12 @@ fn given_back() {
     check("^0 b1=3 ? a0 n1 @60000 b1=3 ?", "flow4 1.0 1.1 1.2 flow2 again1 1.0 1.1 1.2 flow2 flow2");
     check("^0 m1 m2 m3 R m1 ?", "flow4 again flow3 1");
     check("^0 o1 o2 ? R o3 m1 ?", "flow4 1 2 flow2 again 1 flow2");
-    // While the consumer was subscribed again: the server hears of it before it sends anything.
+    // If redelivery is requested while resubscribing, the server learns of it before it sends any message.
     check("^0 v0 s R ^1 m1 ?", "flow4 reconnect again flow4 1");
     check("^0 v0 R s ^1 m1 ?", "flow4 reconnect flow4 1");
     let shared = Rules { is_shared: true, ..rules() };
     check_with(shared, None, "^0 o1 o2 ? R o3 m1 ?", "flow4 1 2 flow2 again 3 1 flow2");
-    // Refused while it is being handed out: the rest does not come behind what follows.
+    // If a batch is negatively acknowledged during delivery, its remaining messages still precede later entries.
     check("^0 b1=3 m2 1? n0 ?", "flow4 1.0 1.1 1.2 2 flow2 flow2");
     check("^0 b1=3 1? a0 1? n1 ? a2 @60000 b1=3 ?", "flow4 1.0 1.1 flow2 1.2 again1 1.0 1.1 1.2 flow2 flow2");
 }
@@ -285,9 +288,9 @@ fn chunks_are_joined_and_acknowledged_together() {
     check("^0 k1=0/3 k2=1/3 k3=2/3 ? a0 @100", "flow4 012 flow2 i1,2,3");
     check("^0 k1=0/2 m2 k3=1/2 ? c1 @100", "flow4 2 01 flow2 c3");
     check("^0 k1=0/2 k2=1/2 ? n0 @60000 k1=0/2 k2=1/2 ?", "flow4 01 flow2 again1,2 01 flow2");
-    // Begun on the old connection, it comes again from its beginning.
+    // A message started on the old connection is redelivered from its first chunk.
     check("^0 k1=0/2 ? v0 ^1 k1=0/2 k2=1/2 ?", "flow4 reconnect flow4 01 flow2");
-    // Sent again by its producer: the copy is done with at once.
+    // If the producer resent a chunk, the duplicate is acknowledged immediately.
     check("^0 k1=0/2 k2=0/2 k3=1/2 ? a0 @100", "flow4 01 i1 flow2 i2,3");
 }
 
@@ -316,7 +319,7 @@ fn a_reader_goes_on_where_it_was() {
         let start = world.core.start().unwrap();
         (start.entry_id as i64, start.batch_index())
     };
-    // The server begins with the entry that is named.
+    // The server starts at the entry of the start position.
     check_with(rules(), at(7, -1, false), "^0 m7 m8 ?", "flow4 8 flow2");
     check_with(rules(), at(7, -1, true), "^0 m7 m8 ?", "flow4 7 8 flow2");
     check_with(rules(), at(7, -1, false), "^0 b7=2 m8 ?", "flow4 8 flow2");
@@ -369,7 +372,7 @@ fn compressed_and_damaged_batches() {
     };
     check(compressed(plain.len(), &plain), "flow4 1.0 1.1 flow2");
     check(compressed(100_000_000, &plain), "flow4 unreadable1 discard1 flow2");
-    // The second message is cut off: the first is handed out, the rest is given up as a whole.
+    // The second message is truncated. The first is delivered, and then the whole entry is discarded.
     let cut = plain.slice(..plain.len() - 1);
     check(compressed(cut.len(), &cut), "flow4 1.0 unreadable1 discard1 flow2");
 }

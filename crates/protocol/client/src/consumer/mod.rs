@@ -1,4 +1,4 @@
-//! Consumers: one [`core`](self) for each topic or partition, and the shell that keeps it subscribed.
+//! Consumers. Each topic or partition has one state machine and one driver that keeps it subscribed.
 
 mod acks;
 mod chunks;
@@ -25,7 +25,7 @@ use crate::message::{Message, MessageId};
 
 pub(crate) use self::core::Start;
 
-/// Who gets what on a subscription.
+/// The subscription type, which determines how messages are distributed among consumers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SubscriptionType {
     #[default]
@@ -50,16 +50,16 @@ impl SubscriptionType {
     }
 }
 
-/// Where a subscription begins that does not exist yet.
+/// The position at which a new subscription starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum InitialPosition {
-    /// Behind what there is.
+    /// After the last existing message.
     #[default]
     Latest,
     Earliest,
 }
 
-/// Whether the server remembers the subscription without its consumers.
+/// Whether the server keeps the subscription when it has no consumers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {
     #[default]
@@ -67,27 +67,28 @@ pub enum Durability {
     NonDurable,
 }
 
-/// How a consumer receives.
+/// The settings of a [`Consumer`].
 #[derive(Debug, Clone)]
 pub struct ConsumerOptions {
     pub subscription_type: SubscriptionType,
     pub initial_position: InitialPosition,
     pub durability: Durability,
-    /// `None`: five random letters.
+    /// The consumer name, or `None` for five random letters.
     pub name: Option<String>,
-    /// On shared subscriptions lower ones are served first.
+    /// The priority level. On shared subscriptions, consumers with a lower value are served first.
     pub priority: i32,
-    /// Messages of each partition that may be on their way or wait here. At least 1.
+    /// The maximum number of messages per partition that are in flight or buffered in the client. At least 1.
     pub receiver_queue: u32,
-    /// The same for all partitions together; each gets an equal share, but at least 1.
+    /// The limit on in-flight and buffered messages across all partitions. Each partition gets an equal share, but at
+    /// least 1.
     pub receiver_queue_of_all: u32,
-    /// Acknowledgements wait for others so long; zero: none waits.
+    /// How long acknowledgements are grouped before they are sent. Zero sends each one immediately.
     pub ack_delay: Duration,
-    /// Tell the server about acknowledged parts of batches.
+    /// Whether to acknowledge individual messages of a batch to the server (batch index acknowledgement).
     pub batch_index_ack: bool,
-    /// When the server is told of a negative acknowledgement.
+    /// The delay before a negative acknowledgement is sent to the server.
     pub redelivery_delay: Duration,
-    /// Of each key only the last message, where the server has compacted the topic.
+    /// Whether to read only the latest message of each key from the compacted part of the topic.
     pub read_compacted: bool,
 }
 
@@ -109,22 +110,22 @@ impl Default for ConsumerOptions {
     }
 }
 
-/// What the server has confirmed of an acknowledgement.
+/// The result of a confirmed acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acknowledged {
-    /// The message does not come again on this subscription.
+    /// The acknowledgement is stored, and the message will not be redelivered on this subscription.
     Stored,
-    /// Only what was acknowledged before. Servers know entries: of this one, other messages are not acknowledged yet, or it was given
-    /// back in the meantime and comes again.
+    /// Only earlier acknowledgements are stored. The server tracks whole entries, and either other messages of this
+    /// batch are still unacknowledged or the entry has since been scheduled for redelivery.
     WithItsBatch,
 }
 
-/// Receives from one or several topics. Dropping it closes it without waiting; acknowledgements in a group may be lost then,
-/// and their messages come again.
+/// Receives messages from one or more topics. Dropping a consumer closes it without waiting, so grouped
+/// acknowledgements may be lost and their messages redelivered.
 pub struct Consumer {
     parts: Vec<Arc<Part>>,
     arrived: Arc<Notify>,
-    /// Which part is asked first.
+    /// The index of the partition that is polled first.
     turn: AtomicUsize,
     is_shared: bool,
 }
@@ -168,7 +169,7 @@ impl Consumer {
         };
         let arrived = Arc::new(Notify::new());
         let is_shared = options.subscription_type.is_shared();
-        // From here on a failure drops, and thereby closes, those that are open already.
+        // From here on, a failure drops `consumer`, which closes the partitions that are already open.
         let mut consumer =
             Consumer { parts: Vec::new(), arrived: arrived.clone(), turn: AtomicUsize::new(0), is_shared };
         let share = (options.receiver_queue_of_all / count).max(1);
@@ -187,10 +188,11 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// The last message that the server would give to this consumer now, of its first topic; entry -1: there is none.
+    /// Returns the id of the last message of this consumer's first topic that the server would currently deliver. The
+    /// entry id is -1 if there is none.
     ///
     /// # Errors
-    /// [`RequestError`]: ask again.
+    /// [`RequestError`] if the request fails; it can be retried.
     pub async fn last_message_id(&self) -> Result<Id, RequestError> {
         match self.parts.first() {
             Some(part) => part.last_message_id().await,
@@ -198,21 +200,21 @@ impl Consumer {
         }
     }
 
-    /// The full names of what is subscribed to, partitions one by one.
+    /// Returns the full names of the subscribed topics, with each partition listed separately.
     pub fn topics(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().map(|part| part.topic())
     }
 
-    /// Waits for the next message. Nothing is lost when the future is dropped.
+    /// Waits for the next message. This method is cancellation safe.
     ///
     /// # Errors
-    /// [`ReceiveError::Unreadable`] is about one message; after the others there is nothing more.
+    /// [`ReceiveError::Unreadable`] affects a single message. After any other error, no more messages arrive.
     pub async fn receive(&self) -> Result<Message, ReceiveError> {
         loop {
             if let Some(received) = self.try_receive() {
                 return received;
             }
-            // Registered before the second look, so that what arrives in between is not missed.
+            // Register before checking again, so that a message that arrives in between is not missed.
             let arrived = self.arrived.notified();
             if let Some(received) = self.try_receive() {
                 return received;
@@ -221,13 +223,13 @@ impl Consumer {
         }
     }
 
-    /// The next message, if one is here already.
+    /// Returns the next message if one is already buffered.
     pub fn try_receive(&self) -> Option<Result<Message, ReceiveError>> {
         let count = self.parts.len();
         let first = self.turn.load(Ordering::Relaxed);
         for index in first..first + count {
             if let Some(received) = self.parts[index % count].next() {
-                // The next look is at the next part: none of them starves.
+                // The next call starts at the next partition, so that no partition starves.
                 self.turn.store((index + 1) % count, Ordering::Relaxed);
                 return Some(received);
             }
@@ -235,26 +237,21 @@ impl Consumer {
         None
     }
 
-    /// Acknowledges a message. The server is told with the next group.
-    ///
-    /// # Errors
-    /// [`AckError::Closed`], [`AckError::OtherTopic`].
+    /// Acknowledges a message. The acknowledgement is sent with the next group.
     pub fn acknowledge(&self, id: MessageId) -> Result<(), AckError> {
         self.part(id)?.acknowledge(id)
     }
 
-    /// Acknowledges a message (and what waits in the group) and waits for the server's word that it is stored.
+    /// Acknowledges a message, flushes the current group, and waits for the server to confirm that it is stored.
     ///
     /// # Errors
-    /// [`AckError::Request`]: it may or may not be stored; the message may come again.
+    /// [`AckError::Request`] if the outcome is unknown; the message may be redelivered.
     pub async fn acknowledge_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
         self.part(id)?.acknowledge_confirmed(id).await
     }
 
-    /// Acknowledges a message and everything before it in its partition. The server is told with the next group.
-    ///
-    /// # Errors
-    /// [`AckError::NotCumulative`] on shared and key_shared subscriptions; [`AckError::Closed`], [`AckError::OtherTopic`].
+    /// Acknowledges a message and all earlier messages of its partition. The acknowledgement is sent with the next
+    /// group.
     pub fn acknowledge_cumulative(&self, id: MessageId) -> Result<(), AckError> {
         if self.is_shared {
             return Err(AckError::NotCumulative);
@@ -262,10 +259,11 @@ impl Consumer {
         self.part(id)?.acknowledge_cumulative(id)
     }
 
-    /// The same, and waits for the server's word that it is stored.
+    /// Acknowledges cumulatively and waits for the server to confirm that the acknowledgement is stored.
     ///
     /// # Errors
-    /// [`AckError::NotCumulative`]; [`AckError::Request`]: it may or may not be stored; the messages may come again.
+    /// [`AckError::NotCumulative`] on shared and key_shared subscriptions; [`AckError::Request`] if the outcome is
+    /// unknown, in which case the messages may be redelivered.
     pub async fn acknowledge_cumulative_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
         if self.is_shared {
             return Err(AckError::NotCumulative);
@@ -273,16 +271,13 @@ impl Consumer {
         self.part(id)?.acknowledge_cumulative_confirmed(id).await
     }
 
-    /// Gives a message, with its whole batch, back: it comes again after the redelivery delay.
-    ///
-    /// # Errors
-    /// [`AckError::Closed`], [`AckError::OtherTopic`].
+    /// Negatively acknowledges a message. The message and its whole batch are redelivered after the redelivery delay.
     pub fn negative_acknowledge(&self, id: MessageId) -> Result<(), AckError> {
         self.part(id)?.negative_acknowledge(id)
     }
 
-    /// The message whose [`MessageId::to_bytes`] these are, perhaps of an earlier consumer; `None`: not one of this consumer's, or it has
-    /// several topics.
+    /// Parses the output of [`MessageId::to_bytes`], which may come from an earlier consumer. Returns `None` if the id
+    /// does not belong to this consumer or the consumer has several topics.
     pub fn message_id(&self, bytes: &[u8]) -> Option<MessageId> {
         let data = MessageIdData::decode(bytes).ok()?;
         let id = Id::from(&data);
@@ -294,28 +289,25 @@ impl Consumer {
         Some(MessageId { id, batch_size, part: u32::try_from(part).ok()? })
     }
 
-    /// Whether all its topics were terminated and their last messages have come.
+    /// Returns whether all subscribed topics are terminated and their last messages have arrived.
     pub fn has_ended(&self) -> bool {
         self.parts.iter().all(|part| part.has_ended())
     }
 
-    /// Gives everything that is not acknowledged back: it comes again, at once.
+    /// Requests immediate redelivery of all unacknowledged messages.
     pub fn redeliver_unacknowledged(&self) {
         self.parts.iter().for_each(|part| part.redeliver_all());
     }
 
-    /// Removes the subscription and closes.
+    /// Deletes the subscription and closes the consumer.
     ///
     /// # Errors
-    /// [`AckError::Request`]: for example other consumers are still connected.
+    /// [`AckError::Request`] if the request fails, for example because other consumers are still connected.
     pub async fn unsubscribe(self) -> Result<(), AckError> {
         self.unsubscribe_all().await
     }
 
-    /// The same for whoever still needs the consumer, which receives nothing more.
-    ///
-    /// # Errors
-    /// As [`unsubscribe`](Self::unsubscribe).
+    /// Like [`unsubscribe`](Self::unsubscribe), but borrows the consumer, which receives no further messages.
     pub async fn unsubscribe_all(&self) -> Result<(), AckError> {
         for part in &self.parts {
             part.unsubscribe().await?;
@@ -323,7 +315,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Sends what is owed and closes.
+    /// Sends the pending acknowledgements and closes the consumer.
     pub async fn close(self) {
         for part in &self.parts {
             part.close().await;
@@ -341,7 +333,7 @@ impl Drop for Consumer {
     }
 }
 
-/// What a compressed payload may become; a stranger chose its size.
+/// The maximum size of a decompressed payload. A limit is needed because the size comes from an untrusted producer.
 const LARGEST_PAYLOAD_BYTES: usize = 128 << 20;
 
 pub(crate) fn random_name() -> String {

@@ -1,4 +1,5 @@
-//! The shell around one core: lock, connection, clock, and the task that subscribes again.
+//! The driver of one partition's consumer. It holds the state machine's lock and the connection, reads the clock, and
+//! runs the task that resubscribes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,7 +26,7 @@ use crate::error::{AckError, OpenError, ReceiveError, RequestError};
 use crate::message::{Message, MessageId};
 use crate::time::{earliest, now, wait_until};
 
-/// What a SUBSCRIBE says beside the topic.
+/// The parameters of a SUBSCRIBE command other than the topic.
 #[derive(Debug, Clone)]
 pub(super) struct Subscribing {
     pub(super) subscription: String,
@@ -42,25 +43,25 @@ pub(super) struct Part {
     consumer_id: u64,
     subscribing: Subscribing,
     state: Mutex<State>,
-    /// Of the whole consumer.
+    /// Notified when a message arrives. It is shared by all partitions of the consumer.
     arrived: Arc<Notify>,
-    /// The keeper has something to do.
+    /// Wakes the background task that runs timers and resubscribes.
     keeper: Notify,
-    /// The server has said that the topic was terminated, and that there is nothing more.
+    /// Whether the server has reported that the topic is terminated and has no more messages.
     ended: AtomicBool,
 }
 
 struct State {
     core: Core,
-    /// Of the epoch that is up.
+    /// The connection of the current epoch.
     connection: Option<Connection>,
     effects: Vec<Effect>,
     wake_at: Option<Instant>,
-    /// The newest epoch whose connection went.
+    /// The latest epoch whose connection was lost.
     gone: Option<u64>,
 }
 
-/// Knows which of the consumer's connections an event belongs to.
+/// Routes the events of one connection to the consumer, tagged with that connection's epoch.
 struct Attachment {
     part: Arc<Part>,
     epoch: u64,
@@ -81,7 +82,7 @@ impl Route<ToConsumer> for Attachment {
 }
 
 impl Part {
-    /// Subscribes and starts the keeper, which ends when the consumer is closed.
+    /// Subscribes and starts the background task, which ends when the consumer is closed.
     pub(super) async fn open(
         client: &Client,
         rules: Rules,
@@ -207,24 +208,24 @@ impl Part {
         Ok(())
     }
 
-    /// Tells the server and waits for its word, so that the subscription is free afterwards.
+    /// Closes the consumer and waits for the server's confirmation, so that the subscription is free on return.
     pub(super) async fn close(&self) {
         if let Some(connection) = self.end(ReceiveError::Closed) {
             let consumer_id = self.consumer_id;
             let close = |request_id| CommandCloseConsumer { consumer_id, request_id, ..Default::default() };
-            // If the connection is lost the server has closed it.
+            // If the connection is lost, the server has already closed the consumer.
             let _ = connection.request(close).await;
         }
     }
 
-    /// Closes without waiting.
+    /// Closes the consumer without waiting for the server.
     pub(super) fn abandon(&self) {
         if let Some(connection) = self.end(ReceiveError::Closed) {
             connection.send(CommandCloseConsumer { consumer_id: self.consumer_id, ..Default::default() });
         }
     }
 
-    /// Returns the connection on which the server still has the consumer.
+    /// Closes the state machine and returns the connection on which the server still has the consumer registered.
     fn end(&self, why: ReceiveError) -> Option<Connection> {
         self.act(|state| state.core.close(why, &mut state.effects));
         let connection = self.state.lock().connection.take();
@@ -242,7 +243,7 @@ impl Part {
         CommandAck { consumer_id: self.consumer_id, ack_type: ack_type as i32, message_id, ..Default::default() }
     }
 
-    /// Changes the state and performs what follows from it.
+    /// Applies `change` under the lock and performs the resulting effects.
     fn act<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(&mut state);
@@ -282,7 +283,7 @@ impl Part {
                     continue;
                 }
             };
-            // Under the lock, so that commands leave in the order in which they were decided.
+            // Send under the lock, so that commands leave in the order in which the state machine produced them.
             if let Some(connection) = connection {
                 connection.send(command);
             }
@@ -341,13 +342,15 @@ impl Part {
         if up {
             return Ok(());
         }
-        // Closed here while it was being opened there, or there already: one word too many does no harm.
+        // The consumer was closed locally while subscribing, or the server has already closed it. A redundant
+        // CLOSE_CONSUMER is harmless.
         connection.send(CommandCloseConsumer { consumer_id: self.consumer_id, ..Default::default() });
         connection.remove_consumer(self.consumer_id);
         Err(connection.lost())
     }
 
-    /// Sends acknowledgements in time and subscribes again, until it is closed.
+    /// The background task: sends acknowledgements when they are due and resubscribes after a disconnection, until the
+    /// consumer is closed.
     async fn keep(self: Arc<Self>, client: Client, mut epoch: u64) {
         let mut reopening = Reopening::new(client.backoff(), now().instant);
         loop {
@@ -373,7 +376,7 @@ impl Part {
                 epoch += 1;
                 continue;
             }
-            // Both only wake us: nothing is lost when one is dropped.
+            // Both branches only wake this loop, so nothing is lost when one is dropped.
             tokio::select! {
                 () = self.keeper.notified() => {}
                 () = wait_until(earliest(wake_at, reopen_at)) => {}
@@ -385,7 +388,7 @@ impl Part {
         self.state.lock().connection = None;
         match self.connect(client, epoch).await {
             Ok(()) => {
-                info!(topic = %self.topic, "consumer is connected again");
+                info!(topic = %self.topic, "consumer reconnected");
                 reopening.opened(now().instant);
             }
             Err(source) if source.is_transient() => {
@@ -393,7 +396,7 @@ impl Part {
                 reopening.failed(now().instant, &mut random());
             }
             Err(source) => {
-                let (doing, topic) = ("go on consuming from", self.topic.to_string());
+                let (doing, topic) = ("resume consuming from", self.topic.to_string());
                 self.end(ReceiveError::Ended(Arc::new(OpenError::Request { doing, topic, source })));
             }
         }

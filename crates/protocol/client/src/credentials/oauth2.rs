@@ -1,4 +1,4 @@
-//! Tokens of an issuer, for a client that has an id and a secret there: OAuth 2.0, RFC 6749 section 4.4.
+//! Fetches and caches tokens with the OAuth 2.0 client credentials flow (RFC 6749, section 4.4).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,17 +19,17 @@ use super::plugin::{PluginError, file};
 
 pub(super) struct OAuth2 {
     issuer: String,
-    /// Where the issuer tells its addresses.
+    /// The URL of the issuer's discovery document, which lists its endpoints.
     about: String,
     key: KeySource,
     audience: Option<String>,
     scope: Option<String>,
     tls: Option<ClientTls>,
-    /// Who holds it may fetch; the others wait and then share.
+    /// The cached token. The task that holds the lock fetches a token, while the others wait and then share it.
     kept: Mutex<Option<Kept>>,
 }
 
-/// Read anew for each token.
+/// The source of the client id and secret. It is read again for each token request.
 enum KeySource {
     File(PathBuf),
     Text(String),
@@ -40,7 +40,7 @@ struct Kept {
     until: Instant,
 }
 
-/// What the issuer gives a client to keep.
+/// The key file that the issuer provides to a client.
 #[derive(Deserialize)]
 struct KeyFile {
     client_id: String,
@@ -55,7 +55,7 @@ struct About {
 #[derive(Deserialize)]
 struct Granted {
     access_token: String,
-    /// Seconds.
+    /// The lifetime of the token in seconds.
     #[serde(default)]
     expires_in: Option<u64>,
 }
@@ -70,7 +70,7 @@ struct Denied {
 const PLUGIN: &str = "oauth2";
 const EXPECTED: &str = "{\"issuerUrl\":\"https://…\",\"privateKey\":\"file:///PATH\",\"audience\":\"…\"}";
 const LIMITS: Limits = Limits { time: Duration::from_secs(30), answer_bytes: 1 << 20 };
-/// For a token that does not tell.
+/// The lifetime assumed for a token whose response has no `expires_in`.
 const SHORT_LIFE: Duration = Duration::from_secs(60);
 
 impl OAuth2 {
@@ -82,14 +82,14 @@ impl OAuth2 {
         };
         let path = |name: &str| value(name).map(PathBuf::from);
         if let Some(name) = ["connectTimeout", "readTimeout"].into_iter().find(|name| params.contains_key(*name)) {
-            let way_out = "leave it out, an issuer has 30 seconds to answer";
+            let way_out = "remove it, the timeout for requests to the issuer is fixed at 30 seconds";
             return Err(PluginError::Parameter { plugin: PLUGIN, name: name.to_owned(), way_out });
         }
         if value("type").is_some_and(|kind| kind != "client_credentials") {
             return Err(PluginError::Value { plugin: PLUGIN, name: "type", expected: "client_credentials" });
         }
         let issuer = needed("issuerUrl")?;
-        let expected = "an address that begins with https://, or http:// for trials";
+        let expected = "a URL that begins with https://, or http:// for testing";
         let tls = match issuer.split_once("://") {
             Some(("https", _)) => {
                 let identity = path("tlsCertFile").zip(path("tlsKeyFile"));
@@ -115,7 +115,7 @@ impl OAuth2 {
         })
     }
 
-    /// One that holds for a while yet, and is another than `spent`.
+    /// Returns a token that is not about to expire. A cached token equal to `rejected` is replaced.
     pub(super) async fn token(&self, spent: Option<&[u8]>) -> Result<String, CredentialsError> {
         let mut kept = self.kept.lock().await;
         let is_good = |kept: &&Kept| Instant::now() < kept.until && Some(kept.token.as_bytes()) != spent;
@@ -125,7 +125,7 @@ impl OAuth2 {
         let asked_at = Instant::now();
         let Granted { access_token: token, expires_in } = self.fetch().await?;
         let life = expires_in.map_or(SHORT_LIFE, |seconds| Duration::from_secs(seconds.min(u64::from(u32::MAX))));
-        // Shown with its last tenth left, it could end on the way.
+        // Stop using a token in the last tenth of its lifetime, when it could expire in transit.
         *kept = Some(Kept { token: token.clone(), until: asked_at + life * 9 / 10 });
         Ok(token)
     }
@@ -134,10 +134,10 @@ impl OAuth2 {
         let key = self.key.read()?;
         let (status, about) = self.ask(Request::get(&self.about)).await?;
         let about: Option<About> = serde_json::from_slice(&about).ok().filter(|_| status.is_success());
-        let about = about.ok_or_else(|| self.refused(format!("it does not tell where it gives tokens ({status})")))?;
+        let about = about.ok_or_else(|| self.refused(format!("its discovery document is unavailable or has no token_endpoint ({status})")))?;
         let endpoint = about.token_endpoint;
         if self.tls.is_some() && !endpoint.starts_with("https://") {
-            return Err(self.refused("it gives tokens in clear, where a secret can be read by others".to_owned()));
+            return Err(self.refused("its token_endpoint does not use TLS, which would expose the client secret".to_owned()));
         }
         let mut form = format!(
             "grant_type=client_credentials&client_id={}&client_secret={}",
@@ -162,7 +162,7 @@ impl OAuth2 {
         }
         let granted: Option<Granted> = serde_json::from_slice(&answer).ok();
         let granted = granted.filter(|granted| !granted.access_token.is_empty());
-        granted.ok_or_else(|| self.refused("its answer holds none".to_owned()))
+        granted.ok_or_else(|| self.refused("its response contains no access_token".to_owned()))
     }
 
     async fn ask(&self, mut request: Request<'_>) -> Result<(StatusCode, bytes::Bytes), CredentialsError> {
@@ -178,7 +178,7 @@ impl OAuth2 {
 }
 
 impl KeySource {
-    /// `file:///PATH`, `data:application/json;base64,…`, or a path.
+    /// Parses `file:///PATH`, `data:application/json;base64,…`, or a plain path.
     fn parse(text: &str) -> Result<Self, PluginError> {
         let expected = "file:///PATH, or data:application/json;base64,TEXT";
         let wrong = || PluginError::Value { plugin: PLUGIN, name: "privateKey", expected };

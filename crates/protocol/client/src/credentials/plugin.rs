@@ -1,4 +1,5 @@
-//! Credentials as the original's tools and files spell them: the name of a class, and a text that the class understands.
+//! Parses credentials in the form that Pulsar's tools and configuration files use: a plugin class name and a parameter
+//! string.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,14 +12,15 @@ use thiserror::Error;
 use super::oauth2::OAuth2;
 use super::{Credentials, Proof, TokenSource};
 
-/// Why a plugin and its parameters make no credentials. Never repeats the parameters: they are secret.
+/// An error in an authentication plugin's name or parameters. It never includes parameter values, because they are
+/// secret.
 #[derive(Debug, Error)]
 pub enum PluginError {
     #[error(
-        "`{plugin}` is not an authentication that is known here: expected token, basic, tls or oauth2, or their classes"
+        "unknown authentication plugin `{plugin}`: expected token, basic, tls or oauth2, or their classes"
     )]
     Unknown { plugin: String },
-    #[error("{plugin} reads key stores, which are not read here: {way_out}")]
+    #[error("{plugin} uses Java key stores, which are not supported: {way_out}")]
     KeyStore { plugin: String, way_out: &'static str },
     #[error("the parameters of `{plugin}` lack {missing}: expected {expected}")]
     Missing { plugin: &'static str, missing: &'static str, expected: &'static str },
@@ -26,7 +28,7 @@ pub enum PluginError {
     Parameter { plugin: &'static str, name: String, way_out: &'static str },
     #[error("the parameter {name} of `{plugin}` is wrong: expected {expected}")]
     Value { plugin: &'static str, name: &'static str, expected: &'static str },
-    #[error("cannot speak TLS with the issuer")]
+    #[error("cannot set up TLS for the OAuth2 issuer")]
     Tls(#[from] tls::TlsError),
 }
 
@@ -35,11 +37,12 @@ const BASIC: &str = "{\"userId\":\"…\",\"password\":\"…\"}";
 const TLS: &str = "tlsCertFile:/PATH,tlsKeyFile:/PATH";
 
 impl Credentials {
-    /// `plugin`: the original's class or its short name (`token`, `basic`, `tls`, `oauth2`); empty: no credentials. `params`: what
-    /// that class reads.
+    /// Builds credentials from a plugin and its parameter string. `plugin` is Pulsar's class name or a short name
+    /// (`token`, `basic`, `tls`, `oauth2`); if it is empty, there are no credentials.
     ///
     /// # Errors
-    /// [`PluginError`]: what is not supported is refused, so that nobody counts on it.
+    /// [`PluginError`] if the parameters are invalid. Unsupported plugins and parameters are rejected instead of
+    /// ignored.
     pub fn from_plugin(plugin: &str, params: &str) -> Result<Self, PluginError> {
         let params = params.trim();
         let class = plugin.trim().rsplit('.').next().unwrap_or_default();
@@ -64,8 +67,7 @@ impl Credentials {
             }
             "oauth2" | "authenticationoauth2" => Proof::OAuth2(Box::new(OAuth2::new(&pairs(params))?)),
             "authenticationkeystoretls" => {
-                let way_out = "write certificate and key as PEM (`keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 \
-                               -nodes`), and use the authentication tls";
+                let way_out = "convert the certificate and key to PEM (`keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 -nodes`), and use the `tls` authentication plugin";
                 return Err(PluginError::KeyStore { plugin: plugin.to_owned(), way_out });
             }
             _ => return Err(PluginError::Unknown { plugin: plugin.to_owned() }),
@@ -96,13 +98,13 @@ fn token(params: &str) -> Result<TokenSource, PluginError> {
     }
 }
 
-/// What follows `file:`, with two slashes or without.
+/// Converts the part of a URL after `file:` to a path. The leading `//` is optional.
 pub(super) fn file(path: &str) -> PathBuf {
     let bytes = http_client::unescaped(path.strip_prefix("//").unwrap_or(path));
     OsString::from_vec(bytes).into()
 }
 
-/// A JSON object, or `key:value,key:value`.
+/// Parses a JSON object or a list of the form `key:value,key:value`.
 fn pairs(params: &str) -> BTreeMap<String, String> {
     if let Ok(Value::Object(values)) = serde_json::from_str(params) {
         let text = |value: Value| match value {

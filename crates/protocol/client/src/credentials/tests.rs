@@ -1,3 +1,5 @@
+//! Tests of authentication plugins, token sources and the OAuth2 flow against a mock issuer.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,7 +10,7 @@ use super::Credentials;
 
 const CLASSES: &str = "org.apache.pulsar.client.impl.auth.";
 
-/// Method and data as they go into `CONNECT`, or the error.
+/// Returns the authentication method and data that `CONNECT` would carry, or the error message.
 async fn shown(plugin: &str, params: &str) -> Result<(&'static str, String), String> {
     let credentials = Credentials::from_plugin(plugin, params).map_err(|error| error.to_string())?;
     assert_eq!(format!("{credentials:?}"), format!("Credentials({})", credentials.method()));
@@ -31,7 +33,7 @@ async fn plugins_and_what_they_show() {
         ("token", "{\"token\":\"a.b.c\"}", Ok(("token", "a.b.c"))),
         ("token", &*address, Ok(("token", "a.b.c"))),
         ("token", "exec:echo a.b.c", Ok(("token", "a.b.c"))),
-        ("token", "exec:true s3cret", Err("what `true` prints holds no token")),
+        ("token", "exec:true s3cret", Err("the output of `true` holds no token")),
         ("token", "exec:false", Err("`false` gave no token: exit status: 1")),
         ("token", "exec:/no/such/program", Err("cannot run `/no/such/program` for a token")),
         ("token", "env:HULSE_NO_SUCH_VARIABLE", Err("the variable HULSE_NO_SUCH_VARIABLE holds no token")),
@@ -46,7 +48,7 @@ async fn plugins_and_what_they_show() {
         ("oauth2", "{}", Err("lack issuerUrl")),
         ("oauth2", "{\"issuerUrl\":\"ftp://a\"}", Err("issuerUrl of `oauth2` is wrong")),
         ("oauth2", "{\"issuerUrl\":\"http://a\",\"privateKey\":\"https://a\"}", Err("privateKey of `oauth2` is wrong")),
-        ("oauth2", "{\"issuerUrl\":\"http://a\",\"readTimeout\":\"PT1S\"}", Err("leave it out")),
+        ("oauth2", "{\"issuerUrl\":\"http://a\",\"readTimeout\":\"PT1S\"}", Err("remove it")),
         (&*class("AuthenticationKeyStoreTls"), "", Err("keytool")),
         (&*class("AuthenticationAthenz"), "", Err("expected token, basic, tls or oauth2")),
     ] {
@@ -71,7 +73,8 @@ async fn over_http_they_are_a_header() {
     }
 }
 
-/// Answers `about` when it is asked for its addresses and grants tokens `1`, `2`, … that hold for `seconds`, or what `denied` says.
+/// Starts a mock issuer that serves a discovery document and grants the tokens `1`, `2`, …, each valid for `seconds`.
+/// If `denied` is set, token requests fail with that body.
 async fn issuer(seconds: u64, denied: Option<&'static str>) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -128,7 +131,7 @@ async fn tokens_of_an_issuer_are_kept_while_they_hold() {
     let credentials = client_of(&url, &folder);
     let (one, two) = tokio::join!(credentials.shown(None), credentials.shown(None));
     assert_eq!((&*one.unwrap(), &*two.unwrap(), credentials.method()), (&b"1"[..], &b"1"[..], "token"));
-    // A server that no longer takes one gets another; who is late with that shares it.
+    // A rejected token is replaced. A second caller that reports the same rejection shares the replacement.
     assert_eq!(credentials.shown(Some(b"1")).await.unwrap(), "2");
     assert_eq!(credentials.shown(Some(b"1")).await.unwrap(), "2");
     assert_eq!(granted.load(Ordering::Relaxed), 2);

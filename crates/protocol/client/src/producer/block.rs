@@ -1,11 +1,11 @@
-//! The bytes of a SEND: the frame up to the payload. The payload itself stays where it is.
+//! Encodes the header of a SEND frame, which is everything before the payload. The payload itself is not copied.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use pulsar_proto::frame::{CHECKSUM_MAGIC, encode_payload_command};
 use pulsar_proto::proto::{CommandSend, MessageMetadata};
 
-/// Everything of the frame before `payload`, with the checksum over metadata and payload.
+/// Encodes the part of the frame that precedes `payload`, including the checksum over metadata and payload.
 pub(super) fn head(send: CommandSend, metadata: &MessageMetadata, payload: &[u8]) -> Bytes {
     let metadata_len = metadata.encoded_len();
     let mut out = BytesMut::with_capacity(COMMAND_ROOM + BLOCK_HEAD_LEN + metadata_len);
@@ -20,10 +20,10 @@ pub(super) fn head(send: CommandSend, metadata: &MessageMetadata, payload: &[u8]
     out.freeze()
 }
 
-/// A SEND with its sizes is never longer.
+/// An upper bound on the size of a SEND command with its size fields, in bytes.
 const COMMAND_ROOM: usize = 64;
 
-/// Magic, checksum, metadata size.
+/// The combined length of the magic, checksum and metadata size fields.
 const BLOCK_HEAD_LEN: usize = 2 + 4 + 4;
 
 #[cfg(test)]
@@ -51,7 +51,7 @@ mod tests {
         assert_eq!(decoded.command, Command::Send(send));
         let block = decoded.payload.unwrap();
         block.verify().unwrap();
-        // The original's checksum of these very bytes.
+        // This is the checksum that Pulsar computes for the same bytes.
         assert_eq!(block.checksum(), Some(0x5dbb_2b14));
         assert_eq!(block, PayloadBlock::build(&metadata, b"hello"));
     }

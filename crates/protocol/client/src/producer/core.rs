@@ -1,8 +1,11 @@
-//! What a producer of one topic or partition sends, sends again, and when a message is done. No I/O.
+//! The state machine of a producer of one topic or partition: batching, sending, resending and receipts. This module
+//! does no I/O.
 //!
-//! **Invariant:** messages leave in the order of their sequence ids, and outcomes are told in that order, each once. Only
-//! what is too large even compressed is told at once: it never leaves.
-//! **Invariant:** a message is held until its outcome is known; after a reconnection everything held is sent again.
+//! **Invariant:** messages are sent in sequence id order, and their outcomes are reported in that order, exactly once.
+//! The only exception is an entry that is too large even after compression, which fails immediately and is never sent.
+//!
+//! **Invariant:** a message is retained until its outcome is known, and all retained messages are resent after a
+//! reconnection.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,14 +24,14 @@ use crate::error::SendError;
 use crate::message::OutgoingMessage;
 use crate::time::Now;
 
-/// When a batch is full. A message that cannot be batched is sent alone, in its turn.
+/// The limits at which a batch is sent. A message that cannot be batched is sent as its own entry, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Batching {
-    /// At least 1.
+    /// The maximum number of messages in a batch. At least 1.
     pub max_messages: u32,
-    /// Uncompressed.
+    /// The maximum size of a batch before compression.
     pub max_bytes: usize,
-    /// How long a message may wait for others.
+    /// The maximum time that a message waits for its batch to fill.
     pub max_delay: Duration,
 }
 
@@ -38,32 +41,32 @@ impl Default for Batching {
     }
 }
 
-/// What never changes while the producer is open.
+/// The settings of one partition's producer. They do not change while it is open.
 #[derive(Debug, Clone)]
 pub(super) struct Rules {
     pub(super) producer_id: u64,
     pub(super) partition: i32,
     pub(super) batching: Option<Batching>,
     pub(super) compression: CompressionType,
-    /// Held without an outcome.
+    /// The maximum number of messages whose outcome is not yet known.
     pub(super) max_pending_messages: usize,
     pub(super) max_pending_bytes: usize,
-    /// `None`: wait for a receipt for ever.
+    /// How long to wait for a receipt, or `None` for no timeout.
     pub(super) send_timeout: Option<Duration>,
 }
 
-/// What the shell has to do, in this order.
+/// An action for the driver. Effects must be performed in order.
 #[derive(Debug)]
 pub(super) enum Effect<W> {
-    /// One SEND frame, on the connection of the epoch that is up.
+    /// Write one SEND frame to the connection of the current epoch.
     Send {
         head: Bytes,
         payload: Bytes,
     },
     Done(Done<W>),
-    /// Call [`Core::on_time`] then, at the latest.
+    /// Call [`Core::on_time`] no later than this time.
     WakeAt(Instant),
-    /// The connection is of no use any more: open the producer again, or end if it is closed.
+    /// The connection is no longer usable: reopen the producer, or stop if it is closed.
     Reconnect,
 }
 
@@ -73,17 +76,17 @@ pub(super) struct Done<W> {
     pub(super) first_sequence_id: u64,
     pub(super) messages: u32,
     pub(super) bytes: usize,
-    /// The entry; of a batch without an index.
+    /// The id of the entry (without a batch index), or the error.
     pub(super) outcome: Result<Id, SendError>,
     pub(super) company: Company<W>,
 }
 
-/// What came with the messages of an entry and goes back with their outcome.
+/// The waiters and tags that callers attached to the messages of an entry. They are returned with the outcome.
 #[derive(Debug)]
 pub(super) struct Company<W> {
-    /// Those who wait, by their place in the entry.
+    /// The waiters, each with the index of its message in the entry.
     pub(super) waiters: Vec<(u32, W)>,
-    /// Tags, each with the number of consecutive messages that bear it.
+    /// The tags, each with the number of consecutive messages that carry it.
     pub(super) tags: Vec<(u64, u32)>,
 }
 
@@ -102,10 +105,10 @@ impl<W> Company<W> {
     }
 }
 
-/// Why a message was not taken.
+/// The reason why a message was not accepted.
 #[derive(Debug)]
 pub(super) enum Refused<W> {
-    /// There is no room: later.
+    /// The pending queue is full. The message and its waiter are returned so that the caller can retry later.
     Full(Box<(OutgoingMessage, Option<W>)>),
     Error(SendError),
 }
@@ -127,13 +130,13 @@ pub(super) struct Core<W> {
     pending: VecDeque<Pending<W>>,
     held_messages: usize,
     held_bytes: usize,
-    /// The shell knows of a time not later than this.
+    /// The earliest wake-up already requested from the driver.
     wake_at: Option<Instant>,
-    /// Buffers of finished batches, warm for the next ones.
+    /// The buffers of completed batches, kept for reuse.
     spare: Vec<BytesMut>,
 }
 
-/// The batch that still takes messages.
+/// The batch that still accepts messages.
 struct Open<W> {
     batch: BatchBuilder,
     first_sequence_id: u64,
@@ -143,7 +146,7 @@ struct Open<W> {
     company: Company<W>,
 }
 
-/// An entry without a receipt.
+/// An entry that is waiting for its receipt.
 struct Pending<W> {
     first_sequence_id: u64,
     messages: u32,
@@ -154,7 +157,7 @@ struct Pending<W> {
     company: Company<W>,
 }
 
-/// Metadata that a batch may need beside its messages.
+/// The number of bytes of the maximum message size that are reserved for the entry's metadata.
 const METADATA_ROOM: usize = 4096;
 const SPARE_BUFFERS: usize = 16;
 
@@ -179,7 +182,8 @@ impl<W> Core<W> {
         &self.name
     }
 
-    /// Takes a message, or gives it back. Returns its sequence id.
+    /// Accepts a message and returns its sequence id. If the pending queue is full, the message is returned in the
+    /// error.
     pub(super) fn push(
         &mut self,
         message: OutgoingMessage,
@@ -216,7 +220,7 @@ impl<W> Core<W> {
         Ok(sequence_id)
     }
 
-    #[expect(clippy::too_many_arguments, reason = "one call, split off for reading")]
+    #[expect(clippy::too_many_arguments, reason = "has a single caller and is split off for readability")]
     fn push_to_batch(
         &mut self,
         batching: Batching,
@@ -228,7 +232,8 @@ impl<W> Core<W> {
         out: &mut Vec<Effect<W>>,
     ) {
         let max_bytes = batching.max_bytes.min(limit_bytes);
-        // Keys and properties are rare and small next to bodies; what they take is counted when the batch is looked at.
+        // Only the payload is counted here, because keys and properties are rare and small. Their size counts once the
+        // message is in the batch.
         if self.open.as_ref().is_some_and(|open| open.batch.len_bytes() + message.payload.len() > max_bytes) {
             self.seal(out);
         }
@@ -237,7 +242,8 @@ impl<W> Core<W> {
             self.wake_by(now.instant + batching.max_delay, out);
             let batch = self.spare.pop().map_or_else(BatchBuilder::new, BatchBuilder::with_buffer);
             let mut metadata = self.metadata(sequence_id, now);
-            // Brokers look at the key of the entry, not into the batch: that of its first message, as Java clients do.
+            // Brokers read only the entry's key and do not look into the batch. Like Java clients, use the key of the
+            // first message.
             metadata.partition_key.clone_from(&message.key);
             metadata.ordering_key = message.ordering_key.clone();
             self.open = Some(Open {
@@ -293,7 +299,7 @@ impl<W> Core<W> {
         self.commit(metadata, None, message.payload, body_bytes, now, company, out);
     }
 
-    /// Ends the open batch, if there is one.
+    /// Closes the open batch, if there is one, and sends it.
     pub(super) fn seal(&mut self, out: &mut Vec<Effect<W>>) {
         let Some(open) = self.open.take() else { return };
         let messages = open.batch.count();
@@ -306,8 +312,8 @@ impl<W> Core<W> {
         self.commit(metadata, Some(messages), payload, open.body_bytes, open.opened_at, open.company, out);
     }
 
-    /// Makes an entry of a payload and sends it if there is a connection.
-    #[expect(clippy::too_many_arguments, reason = "the parts of an entry, at its one place of birth")]
+    /// Builds an entry from a payload, adds it to the pending queue, and sends it if there is a connection.
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the parts of an entry, which is built only here")]
     fn commit(
         &mut self,
         mut metadata: MessageMetadata,
@@ -368,9 +374,10 @@ impl<W> Core<W> {
         }
     }
 
-    /// The producer is open on a (new) connection: everything held is sent, again or for the first time.
+    /// Handles a successful open on a new connection, and sends or resends all pending entries.
     ///
-    /// `last_sequence_id`: the highest one that the server has of this name, where it keeps count; -1 otherwise.
+    /// `last_sequence_id` is the highest sequence id that the server has for this producer name, or -1 if the server
+    /// does not track it.
     pub(super) fn connected(
         &mut self,
         epoch: u64,
@@ -393,7 +400,7 @@ impl<W> Core<W> {
         }
     }
 
-    /// The connection of `epoch` is gone. What is held stays.
+    /// Handles the loss of the connection of `epoch`. Pending entries are retained.
     pub(super) fn disconnected(&mut self, epoch: u64, out: &mut Vec<Effect<W>>) {
         if self.is_up(epoch) {
             self.link = Link::Down;
@@ -419,14 +426,14 @@ impl<W> Core<W> {
         }
         let Some(front) = self.pending.front() else { return };
         match receipt.sequence_id.cmp(&front.first_sequence_id) {
-            // Given up before, or of a copy that was sent again.
+            // The receipt is for an entry that has already failed, or for a resent duplicate.
             std::cmp::Ordering::Less => {}
             std::cmp::Ordering::Equal => {
                 let id = receipt.message_id.as_ref();
                 let id = id.map_or((-1, -1), |id| (id.ledger_id as i64, id.entry_id as i64));
                 self.finish(Ok(Id::new(id.0, id.1, self.rules.partition)), out);
             }
-            // The receipt before it went missing: both sides must start from what is held.
+            // An earlier receipt is missing. Reconnect, so that both sides restart from the pending entries.
             std::cmp::Ordering::Greater => self.disconnected(epoch, out),
         }
     }
@@ -444,22 +451,22 @@ impl<W> Core<W> {
         }
         let is_front = self.pending.front().is_some_and(|front| front.first_sequence_id == sequence_id);
         match code {
-            // About this one message; those behind it are not affected.
+            // This error affects only this entry, not the later ones.
             ServerError::NotAllowedError if is_front => self.finish(Err(SendError::Refused { code, message }), out),
             ServerError::NotAllowedError => {}
             ServerError::TopicTerminatedError | ServerError::ProducerFenced => {
                 self.close(SendError::Refused { code, message }, out);
             }
-            // The server has closed the producer or will; what is held is sent again.
+            // The server has closed the producer or is about to. Pending entries are resent after reconnecting.
             _ => self.disconnected(epoch, out),
         }
     }
 
-    /// The first entry has its outcome.
+    /// Completes the oldest pending entry with `outcome`.
     fn finish(&mut self, outcome: Result<Id, SendError>, out: &mut Vec<Effect<W>>) {
         let Some(entry) = self.pending.pop_front() else { return };
         self.release(entry.messages, entry.body_bytes);
-        // Unless the connection still writes it, or it is not ours.
+        // Reuse the buffer, unless the connection is still writing it or the application still holds it.
         if let (Ok(buffer), Some(batching)) = (entry.payload.try_into_mut(), self.rules.batching)
             && self.spare.len() < SPARE_BUFFERS
             && buffer.capacity() <= 2 * batching.max_bytes
@@ -480,7 +487,7 @@ impl<W> Core<W> {
         self.held_bytes -= bytes;
     }
 
-    /// Sends what has waited long enough, gives up what has waited too long.
+    /// Sends the open batch if its delay has passed, and fails the entries whose send timeout has expired.
     pub(super) fn on_time(&mut self, now: Instant, out: &mut Vec<Effect<W>>) {
         self.wake_at = None;
         let due = |open: &Open<W>, batching: Batching| open.opened_at.instant + batching.max_delay <= now;
@@ -510,19 +517,19 @@ impl<W> Core<W> {
         }
     }
 
-    /// The sequence id that the next message gets.
+    /// Returns the sequence id of the next message.
     pub(super) fn next_sequence_id(&self) -> u64 {
         self.next_sequence_id
     }
 
-    /// Whether everything before `sequence_id` has its outcome.
+    /// Returns whether all messages before `sequence_id` have an outcome.
     pub(super) fn is_done(&self, sequence_id: u64) -> bool {
         let oldest = self.pending.front().map(|entry| entry.first_sequence_id);
         let oldest = oldest.or(self.open.as_ref().map(|open| open.first_sequence_id));
         oldest.is_none_or(|oldest| oldest >= sequence_id)
     }
 
-    /// Nothing more is taken; the outcome of what is held is `why`.
+    /// Closes the producer. It accepts no more messages, and all pending ones fail with `why`.
     pub(super) fn close(&mut self, why: SendError, out: &mut Vec<Effect<W>>) {
         if self.is_closed() {
             return;

@@ -1,4 +1,4 @@
-//! Producers: one [`core`](self) for each partition, and the shell that keeps it connected.
+//! Producers. Each partition has one state machine and one driver that keeps it connected.
 
 mod block;
 mod core;
@@ -25,30 +25,31 @@ use crate::message::OutgoingMessage;
 pub use self::core::Batching;
 pub use self::routing::Routing;
 
-/// How a producer sends.
+/// The settings of a [`Producer`].
 #[derive(Clone)]
 pub struct ProducerOptions {
-    /// `None`: the server gives one. Must be unique on a topic.
+    /// The producer name, which must be unique on a topic. If it is `None`, the server assigns one.
     pub name: Option<String>,
-    /// `None`: every message is an entry of its own.
+    /// The batching limits, or `None` to send every message as its own entry.
     pub batching: Option<Batching>,
     pub compression: CompressionType,
     pub routing: Routing,
-    /// Messages without an outcome, on each partition; beyond it, sending waits. At least 1.
+    /// The maximum number of pending (unconfirmed) messages per partition, at least 1. Sending waits while the limit is
+    /// reached.
     pub max_pending_messages: usize,
-    /// Payload bytes without an outcome, of all partitions together; each has an equal share, and takes one message however
-    /// large.
+    /// The maximum payload bytes of pending messages across all partitions. Each partition gets an equal share, but
+    /// always accepts one message of any size.
     pub max_pending_bytes: usize,
-    /// `None`: wait for ever.
+    /// How long to wait for a receipt, or `None` for no timeout.
     pub send_timeout: Option<Duration>,
-    /// Registered with the topic, or refused by the server; `None`: bytes.
+    /// The schema to register with the topic, which the server may reject. `None` means raw bytes.
     pub schema: Option<Schema>,
-    /// Told every outcome, in order for each partition, from the task that learned of it: must return at once and must not
-    /// call the producer.
+    /// A callback for every send outcome, in order for each partition. It runs on the task that learns the outcome, so
+    /// it must not block and must not call the producer.
     pub on_receipt: Option<Arc<OnReceipt>>,
 }
 
-/// Hears outcomes.
+/// The callback type of [`ProducerOptions::on_receipt`].
 pub type OnReceipt = dyn Fn(&Receipt) + Send + Sync;
 
 impl Default for ProducerOptions {
@@ -70,19 +71,21 @@ impl Default for ProducerOptions {
 /// The outcome of consecutive messages of one partition.
 #[derive(Debug, Clone)]
 pub struct Receipt {
-    /// Index of the partition; 0 for a topic without partitions.
+    /// The partition index, or 0 for a non-partitioned topic.
     pub partition: u32,
     pub first_sequence_id: u64,
     pub messages: u32,
-    /// Of their payloads.
+    /// The total payload size of the messages.
     pub bytes: usize,
-    /// Of the messages that bear one, in order, each with the number of consecutive messages that bear it.
+    /// The tags of the messages that have one, in order. Each tag is paired with the number of consecutive messages
+    /// that carry it.
     pub tags: Vec<(u64, u32)>,
-    /// The entry that they share; stored durably, says the server.
+    /// The id of the entry that holds the messages, which the server reports as stored durably, or the error.
     pub outcome: Result<Id, SendError>,
 }
 
-/// Sends to one topic. Dropping it sends nothing more; [`close`](Self::close) keeps what it holds.
+/// Sends messages to one topic. Dropping a producer abandons its pending messages; [`close`](Self::close) flushes them
+/// first.
 pub struct Producer {
     parts: Vec<Arc<Part>>,
     router: Mutex<Router>,
@@ -101,7 +104,7 @@ impl Producer {
         };
         let turn_messages = options.batching.map_or(1, |batching| batching.max_messages);
         let router = Router::new(options.routing, partitions, random().random(), turn_messages);
-        // From here on a failure drops, and thereby closes, those that are open already.
+        // From here on, a failure drops `producer`, which closes the partitions that are already open.
         let mut producer = Producer { parts: Vec::new(), router: Mutex::new(router) };
         let max_pending_bytes = options.max_pending_bytes / topics.len().max(1);
         for (index, topic) in topics.into_iter().enumerate() {
@@ -120,29 +123,29 @@ impl Producer {
         Ok(producer)
     }
 
-    /// The name that the server knows; of the first partition.
+    /// Returns the name under which the server knows the producer of the first partition.
     pub fn name(&self) -> String {
         self.parts.first().map(|part| part.name()).unwrap_or_default()
     }
 
-    /// 1 for a topic without partitions.
+    /// Returns the number of partitions, or 1 for a non-partitioned topic.
     pub fn partitions(&self) -> usize {
         self.parts.len()
     }
 
-    /// Queues a message and returns its sequence id. Waits while there is no room.
+    /// Queues a message and returns its sequence id. Waits while the pending queue is full.
     ///
-    /// The outcome goes to [`ProducerOptions::on_receipt`].
+    /// The outcome is reported to [`ProducerOptions::on_receipt`].
     /// # Errors
-    /// [`SendError::Closed`], [`SendError::Ended`], [`SendError::TooLarge`]: not sent.
+    /// [`SendError::Closed`], [`SendError::Ended`] or [`SendError::TooLarge`]; the message was not sent.
     pub async fn queue(&self, message: impl Into<OutgoingMessage>) -> Result<u64, SendError> {
         self.push(message.into(), None).await
     }
 
-    /// Sends a message and waits for its receipt: on return it is stored durably, says the server.
+    /// Sends a message and waits for the server's receipt, which confirms that it is stored durably.
     ///
     /// # Errors
-    /// [`SendError`]: only some of them mean that it was not stored.
+    /// [`SendError`]. Only some variants mean that the message was not stored; for the others the outcome is unknown.
     pub async fn send(&self, message: impl Into<OutgoingMessage>) -> Result<Id, SendError> {
         let (waiter, outcome) = oneshot::channel();
         self.push(message.into(), Some(waiter)).await?;
@@ -175,24 +178,24 @@ impl Producer {
                 let room: Notified<'_> = room;
                 room.await;
             }
-            // Registered before the next look, so that room made in between is not missed.
+            // Register before trying again, so that capacity freed in between is not missed.
             room = Some(part.room());
         }
     }
 
-    /// Sends what waits in batches, without waiting for receipts.
+    /// Sends all open batches without waiting for receipts.
     pub fn end_batches(&self) {
         self.parts.iter().for_each(|part| part.end_batch());
     }
 
-    /// Sends what waits in batches and waits until everything queued before has its outcome.
+    /// Sends all open batches and waits until every message queued so far has an outcome.
     pub async fn flush(&self) {
         for part in &self.parts {
             part.flush().await;
         }
     }
 
-    /// Flushes and closes.
+    /// Flushes the pending messages and closes the producer.
     pub async fn close(self) {
         self.flush().await;
         for part in &self.parts {

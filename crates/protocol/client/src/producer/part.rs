@@ -1,4 +1,5 @@
-//! The shell around one core: lock, connection, clock, and the task that opens the producer again.
+//! The driver of one partition's producer. It holds the state machine's lock and the connection, reads the clock, and
+//! runs the task that reopens the producer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,41 +28,41 @@ pub(super) struct Part {
     topic: TopicName,
     index: u32,
     producer_id: u64,
-    /// Chosen by the application; the server's is in the core.
+    /// The name chosen by the application. A name assigned by the server is kept in the state machine.
     given_name: Option<String>,
     schema: Option<Schema>,
     on_receipt: Option<Arc<OnReceipt>>,
     state: Mutex<State>,
-    /// Something has its outcome: there may be room, a flush may be over.
+    /// Notified when an entry completes, which may free queue capacity or finish a flush.
     progress: Notify,
-    /// The keeper has something to do.
+    /// Wakes the background task that runs timers and reopens the producer.
     keeper: Notify,
 }
 
 struct State {
     core: Core<Waiter>,
-    /// Of the epoch that is up.
+    /// The connection of the current epoch.
     connection: Option<Connection>,
     effects: Vec<Effect<Waiter>>,
     wake_at: Option<Instant>,
-    /// The newest epoch whose connection went.
+    /// The latest epoch whose connection was lost.
     gone: Option<u64>,
-    /// Its topic is served again already.
+    /// Whether the topic already has a new owner, so that reconnecting needs no backoff.
     has_moved: bool,
-    /// Handed to the connection since the sender last let others run.
+    /// The number of bytes queued on the connection since the sending task last yielded.
     unwritten_bytes: usize,
 }
 
-/// A message that was taken.
+/// The result of accepting a message.
 pub(super) struct Pushed {
     pub(super) sequence_id: u64,
-    /// The connection has enough to write: a sender that went on without a pause would only pile it up.
+    /// Whether the sender should yield. The connection has enough to write, and further messages would only pile up.
     pub(super) let_others_run: bool,
 }
 
 const WRITTEN_AT_ONCE_BYTES: usize = 128 << 10;
 
-/// Knows which of the producer's connections an event belongs to.
+/// Routes the events of one connection to the producer, tagged with that connection's epoch.
 struct Attachment {
     part: Arc<Part>,
     epoch: u64,
@@ -73,7 +74,7 @@ impl Route<ToProducer> for Attachment {
         self.part.act(|state| match event {
             ToProducer::Receipt(receipt) => state.core.receipt(epoch, &receipt, &mut state.effects),
             ToProducer::Refused(error) => {
-                warn!(producer = error.producer_id, code = ?error.error(), error.message, "a message was refused");
+                warn!(producer = error.producer_id, code = ?error.error(), error.message, "the broker rejected a message");
                 let (code, sequence_id) = (error.error(), error.sequence_id);
                 state.core.refused(epoch, sequence_id, code, error.message, &mut state.effects);
             }
@@ -87,7 +88,7 @@ impl Route<ToProducer> for Attachment {
 }
 
 impl Part {
-    /// Opens the producer and starts its keeper, which ends when the producer is closed.
+    /// Opens the producer and starts its background task, which ends when the producer is closed.
     pub(super) async fn open(
         client: &Client,
         topic: TopicName,
@@ -136,7 +137,7 @@ impl Part {
         })
     }
 
-    /// Completes after the next outcome.
+    /// Returns a future that resolves when the next entry completes, which may free queue capacity.
     pub(super) fn room(&self) -> Notified<'_> {
         self.progress.notified()
     }
@@ -159,25 +160,25 @@ impl Part {
         }
     }
 
-    /// Tells the server and waits for its word, so that the name is free afterwards.
+    /// Closes the producer and waits for the server's confirmation, so that the producer name is free on return.
     pub(super) async fn close(&self) {
         let connection = self.end(SendError::Closed);
         if let Some(connection) = connection {
             let producer_id = self.producer_id;
             let close = |request_id| CommandCloseProducer { producer_id, request_id, ..Default::default() };
-            // If the connection is lost the server has closed it.
+            // If the connection is lost, the server has already closed the producer.
             let _ = connection.request(close).await;
         }
     }
 
-    /// Closes without waiting.
+    /// Closes the producer without waiting for the server.
     pub(super) fn abandon(&self) {
         if let Some(connection) = self.end(SendError::Closed) {
             connection.send(CommandCloseProducer { producer_id: self.producer_id, ..Default::default() });
         }
     }
 
-    /// Returns the connection on which the server still has the producer.
+    /// Closes the state machine and returns the connection on which the server still has the producer registered.
     fn end(&self, why: SendError) -> Option<Connection> {
         let connection = self.act(|state| {
             state.core.close(why, &mut state.effects);
@@ -189,7 +190,7 @@ impl Part {
         connection
     }
 
-    /// Changes the state and performs what follows from it.
+    /// Applies `change` under the lock and performs the resulting effects.
     fn act<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(&mut state);
@@ -200,7 +201,7 @@ impl Part {
         let State { connection, effects, wake_at, unwritten_bytes, .. } = &mut *state;
         for effect in effects.drain(..) {
             match effect {
-                // Under the lock, so that frames leave in the order in which they were decided.
+                // Send under the lock, so that frames leave in the order in which the state machine produced them.
                 Effect::Send { head, payload } => {
                     if let Some(connection) = connection {
                         *unwritten_bytes += head.len() + payload.len();
@@ -228,7 +229,7 @@ impl Part {
             let in_batch = messages > 1 || waiters.iter().any(|(index, _)| *index > 0);
             for (index, waiter) in waiters {
                 let batch_index = if in_batch { i32::try_from(index).unwrap_or(-1) } else { -1 };
-                // An error means that nobody waits any more.
+                // An error means that the caller has stopped waiting.
                 let _ = waiter.send(outcome.clone().map(|id| Id { batch_index, ..id }));
             }
             if let Some(on_receipt) = &self.on_receipt {
@@ -275,13 +276,15 @@ impl Part {
         if up {
             return Ok(());
         }
-        // Closed here while it was being opened there, or there already: one word too many does no harm.
+        // The producer was closed locally while it was being opened, or the server has already closed it. A redundant
+        // CLOSE_PRODUCER is harmless.
         connection.send(CommandCloseProducer { producer_id: self.producer_id, ..Default::default() });
         connection.remove_producer(self.producer_id);
         Err(connection.lost())
     }
 
-    /// Sends batches in time and opens the producer again, until it is closed.
+    /// The background task: sends batches when they are due and reopens the producer after a disconnection, until it is
+    /// closed.
     async fn keep(self: Arc<Self>, client: Client, mut epoch: u64) {
         let mut reopening = Reopening::new(client.backoff(), now().instant);
         loop {
@@ -310,7 +313,7 @@ impl Part {
                 epoch += 1;
                 continue;
             }
-            // Both only wake us: nothing is lost when one is dropped.
+            // Both branches only wake this loop, so nothing is lost when one is dropped.
             tokio::select! {
                 () = self.keeper.notified() => {}
                 () = wait_until(earliest(wake_at, reopen_at)) => {}
@@ -322,7 +325,7 @@ impl Part {
         self.state.lock().connection = None;
         match self.connect(client, epoch).await {
             Ok(()) => {
-                info!(topic = %self.topic, "producer is connected again");
+                info!(topic = %self.topic, "producer reconnected");
                 reopening.opened(now().instant);
             }
             Err(source) if source.is_transient() => {
@@ -330,7 +333,7 @@ impl Part {
                 reopening.failed(now().instant, &mut random());
             }
             Err(source) => {
-                let (doing, topic) = ("go on producing to", self.topic.as_str().to_owned());
+                let (doing, topic) = ("resume producing to", self.topic.as_str().to_owned());
                 self.end(SendError::Ended(Arc::new(OpenError::Request { doing, topic, source })));
             }
         }

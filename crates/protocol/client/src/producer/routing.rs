@@ -1,14 +1,14 @@
-//! Which partition a message goes to.
+//! Selects the partition for each message.
 
 use pulsar_proto::hash::java_string_hash;
 
-/// How messages without a key are spread over partitions. With a key, its hash decides, always.
+/// How messages without a key are distributed over partitions. A message with a key is always routed by the key's hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Routing {
-    /// Partition after partition; each for as long as a batch may wait, so that batches fill.
+    /// Use the partitions in rotation, staying on each for one batch's worth of messages so that batches fill.
     #[default]
     RoundRobin,
-    /// All to one, chosen when the producer is opened.
+    /// Use a single partition, chosen when the producer is opened.
     Single,
 }
 
@@ -17,21 +17,22 @@ pub enum Routing {
 pub(super) struct Router {
     routing: Routing,
     partitions: u32,
-    /// Of the messages without a key.
+    /// The current partition for messages without a key.
     next: u32,
     in_turn: u32,
     turn_messages: u32,
 }
 
 impl Router {
-    /// `first` is where it begins; `turn_messages` go to one partition before it is the next one's turn.
+    /// Creates a router that starts at partition `first` (modulo the count) and sends `turn_messages` messages to each
+    /// partition in rotation.
     pub(super) fn new(routing: Routing, partitions: u32, first: u32, turn_messages: u32) -> Self {
         let partitions = partitions.max(1);
         Router { routing, partitions, next: first % partitions, in_turn: 0, turn_messages: turn_messages.max(1) }
     }
 
     pub(super) fn partition(&mut self, key: Option<&str>) -> u32 {
-        // As Java clients do by default, so that producers of both kinds keep a key together.
+        // Use the Java clients' default hash, so that both kinds of producer send a key to the same partition.
         if let Some(key) = key {
             return java_string_hash(key) % self.partitions;
         }
@@ -45,7 +46,7 @@ impl Router {
         self.next
     }
 
-    /// Nothing more fits into the batch of this turn for now.
+    /// Moves on to the next partition, because the current one cannot accept more messages for now.
     pub(super) fn end_turn(&mut self) {
         self.in_turn = self.turn_messages;
     }

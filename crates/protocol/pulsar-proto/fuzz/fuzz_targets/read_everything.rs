@@ -1,5 +1,5 @@
-//! Every reader of the crate, fed with one input. Used by the fuzzer and by `tests/hostile.rs`.
-#![allow(dead_code, reason = "the fuzzer needs no valid input")]
+//! Feeds one input to the decoders of this crate. Shared by the fuzzer and `tests/hostile.rs`.
+#![allow(dead_code, reason = "the fuzzer does not use the builders of valid input")]
 
 use bytes::{Bytes, BytesMut};
 
@@ -13,16 +13,16 @@ use pulsar_proto::proto::{CommandAck, CommandSend, CompressionType, KeyValue, Me
 use pulsar_proto::transaction::role_of;
 use pulsar_proto::{EntryFacts, FrameDecoder, MessageId, NamespaceName, PayloadBlock, TopicName, entry_metadata};
 
-/// The limit that is given to everything that takes one.
+/// The size limit passed to every decoder that takes one.
 pub(crate) const LIMIT_BYTES: usize = 1 << 16;
 
-/// The first byte of an input that is decompressed; see [`compressed`].
+/// The first byte of an input that selects decompression; see [`compressed`].
 pub(crate) const DECOMPRESS: u8 = 4;
 
 const CODECS: [CompressionType; 4] =
     [CompressionType::Lz4, CompressionType::Zlib, CompressionType::Zstd, CompressionType::Snappy];
 
-/// The first byte says what the others are read as.
+/// Decodes `input`. Its first byte selects the decoder for the remaining bytes.
 pub(crate) fn read_everything(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else { return };
     match kind % 8 {
@@ -54,7 +54,7 @@ fn read_frames(bytes: &[u8]) {
         }
     }
     if let Ok(missing) = decoder.missing(&buffer) {
-        assert!(missing <= LIMIT_BYTES + (1 << 14), "the limit bounds what may be asked for");
+        assert!(missing <= LIMIT_BYTES + (1 << 14), "the size limit must bound the number of missing bytes");
     }
 }
 
@@ -77,7 +77,7 @@ fn read_block(block: &PayloadBlock) {
     }
 }
 
-/// Codec, two bytes of length, compressed bytes.
+/// Decompresses an input that consists of a codec byte, a two-byte uncompressed length and the compressed bytes.
 fn read_compressed(bytes: &[u8]) {
     let [codec, high, low, compressed @ ..] = bytes else { return };
     let uncompressed_bytes = usize::from(u16::from_be_bytes([*high, *low]));
@@ -85,7 +85,7 @@ fn read_compressed(bytes: &[u8]) {
     let _ = decompress(codec, &Bytes::copy_from_slice(compressed), uncompressed_bytes, LIMIT_BYTES);
 }
 
-/// Input for the kind [`DECOMPRESS`].
+/// Builds a valid input for the [`DECOMPRESS`] decoder.
 pub(crate) fn compressed(codec: usize, plain: Vec<u8>) -> Vec<u8> {
     let mut input = vec![codec as u8];
     input.extend_from_slice(&(plain.len() as u16).to_be_bytes());
@@ -93,7 +93,7 @@ pub(crate) fn compressed(codec: usize, plain: Vec<u8>) -> Vec<u8> {
     input
 }
 
-/// A frame with something in every corner: a SEND with its payload, or an ACK.
+/// Builds a valid frame with many optional and nested fields set: a SEND with its payload, or an ACK.
 pub(crate) fn valid_frame(send: bool) -> Vec<u8> {
     let mut frame = BytesMut::new();
     let message_id = MessageIdData { ledger_id: 5, entry_id: 6, ack_set: vec![-1, 3], ..Default::default() };
