@@ -1,4 +1,4 @@
-//! Texts that nobody meant: no reader panics, and no error repeats what may be a secret.
+//! Tests with arbitrary text: no parser panics, and no error message repeats input that may be a secret.
 
 use proptest::prelude::*;
 

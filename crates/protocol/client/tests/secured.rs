@@ -1,6 +1,6 @@
-//! Whole connections to a scripted broker: over TLS, with credentials, and with new ones when it asks again.
+//! Tests of complete connections to a scripted broker: TLS, authentication, and credential refresh after a challenge.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are tests, too")]
+#![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,14 +24,15 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 const MAX_MESSAGE: usize = 5 << 20;
 
-/// What the broker has been shown, `method:data`, and how large the payloads were.
+/// An observation of the broker: credentials as `method:data`, or the size of a payload.
 #[derive(Debug, PartialEq, Eq)]
 enum Seen {
     Shown(String),
     Sent(usize),
 }
 
-/// Serves one connection. Takes what `takes` accepts, and wants to see it again with every message.
+/// Serves one connection. It accepts the credentials for which `takes` returns true, and challenges the client after
+/// every message.
 async fn broker(mut socket: impl AsyncRead + AsyncWrite + Unpin, takes: fn(&str) -> bool, seen: UnboundedSender<Seen>) {
     let decoder = FrameDecoder::new(MAX_MESSAGE);
     let mut buffer = BytesMut::new();
@@ -111,7 +112,7 @@ async fn broker(mut socket: impl AsyncRead + AsyncWrite + Unpin, takes: fn(&str)
     }
 }
 
-/// `tls`: `None` for clear text. Serves one connection after the other.
+/// Starts a broker that serves one connection at a time. `tls` is `None` for plaintext.
 async fn start(tls: Option<ServerTls>, takes: fn(&str) -> bool) -> (String, UnboundedReceiver<Seen>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -123,7 +124,7 @@ async fn start(tls: Option<ServerTls>, takes: fn(&str) -> bool) -> (String, Unbo
             match &tls {
                 None => broker(socket, takes, seen.clone()).await,
                 Some(tls) => {
-                    // A client that does not believe us ends the handshake.
+                    // A client that does not trust the certificate aborts the handshake.
                     if let Ok(socket) = tls.acceptor().accept(socket).await {
                         broker(socket, takes, seen.clone()).await;
                     }
@@ -134,7 +135,7 @@ async fn start(tls: Option<ServerTls>, takes: fn(&str) -> bool) -> (String, Unbo
     (format!("{scheme}://localhost:{port}"), sees)
 }
 
-/// A certificate for `name` that vouches for itself, as `NAME.pem` and `NAME.key`.
+/// Creates a self-signed certificate for `name` in the files `NAME.pem` and `NAME.key`.
 fn certificate(folder: &Path, name: &str) -> Identity {
     let made = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
     let identity =
@@ -188,7 +189,7 @@ async fn messages_and_new_credentials_go_over_tls_and_in_clear() {
         let credentials = Credentials::from_plugin("token", &format!("file://{}", token.display())).unwrap();
         let tls = trusted.map(|identity| server_tls(identity.clone(), None));
         let (url, mut sees) = start(tls, |shown| shown.starts_with("token:")).await;
-        // Larger than what TLS keeps back.
+        // Some payloads are larger than the TLS write buffer.
         let sending = send(&url, options(credentials, trusted), &[1, 1 << 20, 100_000]);
         let watching = async {
             assert_eq!(sees.recv().await, Some(Seen::Shown("token:first".to_owned())));
@@ -217,7 +218,7 @@ async fn a_certificate_is_shown_with_the_connection() {
     assert_eq!(sees.recv().await, Some(Seen::Shown("tls:".to_owned())));
     let without = send(&url, options(Credentials::default(), Some(&server)), &[]).await;
     assert!(matches!(without, Err(OpenError::Request { source: RequestError::Connect(_), .. })), "{without:?}");
-    assert!(sees.try_recv().is_err(), "nobody gets in without a certificate");
+    assert!(sees.try_recv().is_err(), "a client without a certificate must be rejected");
 }
 
 #[tokio::test]
@@ -225,7 +226,7 @@ async fn whoever_is_not_believed_learns_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let (right, other) = (certificate(folder.path(), "localhost"), certificate(folder.path(), "other"));
     let secret = || Credentials::token("secret");
-    // The name is another one; the authority is; there are no settings for TLS at all.
+    // The cases are a wrong host name, an untrusted issuer, and no TLS configuration at all.
     for (shown, trusted) in [(&other, Some(&other)), (&right, Some(&other)), (&right, None)] {
         let (url, mut sees) = start(Some(server_tls(shown.clone(), None)), |_| true).await;
         let error = send(&url, options(secret(), trusted), &[]).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! From words to a verb with its values, as the original's parser reads them.
+//! Parses a command line into a verb and its values, following the rules of `pulsar-admin`'s parser.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,44 +11,44 @@ use crate::help;
 use crate::table::{Opt, Verb, groups};
 use crate::values::{self, Kind};
 
-/// What goes before the group.
+/// The global options, which precede the group name.
 #[derive(Default)]
 pub(crate) struct Root {
-    /// Name and value; a flag's value is `true`.
+    /// The values by option name. A flag has the value `true`.
     pub(crate) options: BTreeMap<&'static str, String>,
 }
 
-/// Without the values: one of them may be a secret.
+/// Shows only the option names, because a value may be a secret.
 impl fmt::Debug for Root {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.options.keys()).finish()
     }
 }
 
-/// Name, whether a value follows, about.
+/// The global options as (name, whether it takes a value, help text).
 pub(crate) const ROOT_OPTIONS: [(&str, bool, &str); 11] = [
     (
         "--admin-url",
         true,
-        "HTTP address of a broker or proxy (default: that of client.conf, else http://localhost:8080)",
+        "HTTP address of a broker or proxy (default: from client.conf, else http://localhost:8080)",
     ),
     (
         "--conf-file",
         true,
-        "Configuration file, as client.conf (default: that of $PULSAR_CLIENT_CONF, then conf/client.conf)",
+        "Configuration file in client.conf format (default: $PULSAR_CLIENT_CONF, then conf/client.conf)",
     ),
-    ("--context", true, "Instead of that file, ~/.config/hulse/contexts/TEXT.conf (default: $HULSE_CONTEXT)"),
-    ("--auth-plugin", true, "How to show who you are: token, basic, tls, oauth2, or the original's class"),
-    ("--auth-params", true, "What to show, such as token:TEXT or file:///PATH"),
-    ("--request-timeout", true, "Seconds that an answer may take (default 300)"),
-    ("--tls-allow-insecure", false, "Believe any server, also one that listens in; for trials"),
-    ("--tls-trust-cert-path", true, "File with the certificates of believed authorities"),
-    ("--tls-enable-hostname-verification", false, "The server's certificate must name its host"),
-    ("--tls-provider", true, "Accepted; there is one"),
-    ("--output", true, "text (as the original prints it), json or table"),
+    ("--context", true, "Read ~/.config/hulse/contexts/TEXT.conf as the configuration file (default: $HULSE_CONTEXT)"),
+    ("--auth-plugin", true, "Authentication plugin: token, basic, tls, oauth2, or Pulsar's class name"),
+    ("--auth-params", true, "Authentication parameters, such as token:TEXT or file:///PATH"),
+    ("--request-timeout", true, "Request timeout in seconds (default 300)"),
+    ("--tls-allow-insecure", false, "Do not verify the server's TLS certificate (insecure; for testing only)"),
+    ("--tls-trust-cert-path", true, "File with the trusted CA certificates"),
+    ("--tls-enable-hostname-verification", false, "Verify that the server's TLS certificate matches its host name"),
+    ("--tls-provider", true, "Accepted for compatibility and ignored"),
+    ("--output", true, "Output format: text (as pulsar-admin prints it), json or table"),
 ];
 
-/// What was asked for.
+/// The action that a command line requests.
 #[derive(Debug)]
 pub(crate) enum Wanted {
     Version,
@@ -56,11 +56,11 @@ pub(crate) enum Wanted {
     Run(Root, Box<Order>),
 }
 
-/// A verb with values for its places.
+/// A verb together with the values of its options and arguments.
 #[derive(Debug)]
 pub(crate) struct Order {
     pub(crate) verb: Verb,
-    /// By option or argument; only those that were given or have a default.
+    /// The values by option or argument name. Only those that were given or have a default are present.
     pub(crate) values: BTreeMap<&'static str, Value>,
 }
 
@@ -73,14 +73,15 @@ impl Order {
         self.values.get(name) == Some(&Value::Bool(true))
     }
 
-    /// The topic that is the verb's argument.
+    /// Returns the topic given as the verb's argument.
     pub(crate) fn topic(&self) -> Result<TopicName, Failure> {
         let name = if self.values.contains_key("persistent") { "persistent" } else { "topic" };
         values::topic(self.text(name)).map_err(Failure::Usage)
     }
 }
 
-/// `now_ms`: since 1970, for options like "an hour ago".
+/// Parses the arguments after `hulse admin`. `now_ms` is the Unix time in milliseconds, used to resolve relative times
+/// such as "an hour ago".
 pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<Wanted, Failure> {
     let mut words = arguments.iter().map(String::as_str);
     let mut root = Root::default();
@@ -135,12 +136,12 @@ pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<Wanted, Failure
     Ok(Wanted::Run(root, Box::new(Order { verb, values: order })))
 }
 
-/// An option as it was written.
+/// An option matched on the command line.
 struct Found<'a, 'w> {
     option: &'a Opt,
-    /// `false`: by a name that says no.
+    /// `false` if the option was given by its negated name.
     is_on: bool,
-    /// What stands in the same word.
+    /// The value given in the same word, as in `--name=value`.
     attached: Option<&'w str>,
 }
 
@@ -183,7 +184,7 @@ impl<'a> Parsing<'a> {
         Ok(self.values)
     }
 
-    /// `--name`, `--name=value`, and for names of one letter `-nvalue`.
+    /// Matches `--name`, `--name=value`, and for one-letter names `-nvalue`.
     fn option<'w>(&self, word: &'w str) -> Option<Found<'a, 'w>> {
         let by_name = |name: &str, attached| {
             self.verb.options.iter().find_map(|option| {
@@ -204,7 +205,7 @@ impl<'a> Parsing<'a> {
         let key = option.key();
         let name = word.split('=').next().unwrap_or(word);
         let value = option.kind.read(text, self.now_ms);
-        let value = value.map_err(|reason| Failure::Usage(format!("cannot take `{name} {text}`: {reason}")))?;
+        let value = value.map_err(|reason| Failure::Usage(format!("invalid value in `{name} {text}`: {reason}")))?;
         let value = match (option.kind, value) {
             (Kind::Either, Value::Bool(yes)) => Value::Bool(yes == *is_on),
             (_, value) => value,
@@ -218,7 +219,7 @@ impl<'a> Parsing<'a> {
             (Some(_), _) if option.kind == Kind::Either => {
                 return Err(Failure::Usage(format!("give either `{}` or `{}`", option.names[0], option.off[0])));
             }
-            (Some(_), _) => return Err(Failure::Usage(format!("`{name}` stands there twice"))),
+            (Some(_), _) => return Err(Failure::Usage(format!("`{name}` is given more than once"))),
         }
         Ok(())
     }
@@ -237,7 +238,7 @@ impl<'a> Parsing<'a> {
                 _ => Kind::Text,
             };
             let value = kind.read(text, self.now_ms);
-            let value = value.map_err(|reason| Failure::Usage(format!("cannot take `{text}`: {reason}")))?;
+            let value = value.map_err(|reason| Failure::Usage(format!("invalid argument `{text}`: {reason}")))?;
             self.values.insert(name, value);
         }
         Ok(())
@@ -269,7 +270,7 @@ impl<'a> Parsing<'a> {
     }
 }
 
-/// An argument's name for people.
+/// Returns the name of an argument as shown in help and error messages.
 pub(crate) fn shown(argument: &str) -> &str {
     match argument {
         "persistent" | "topics" => "topic",
@@ -277,7 +278,7 @@ pub(crate) fn shown(argument: &str) -> &str {
     }
 }
 
-/// Names the nearest of those that exist.
+/// Builds the error for an unknown name, suggesting the most similar known one.
 fn unknown<'a>(what: &str, word: &str, whose: &str, known: impl Iterator<Item = &'a str>) -> Failure {
     let near = known.map(|name| (strsim::normalized_damerau_levenshtein(word, name), name));
     let nearest = near.filter(|(near, _)| *near > 0.5).max_by(|a, b| a.0.total_cmp(&b.0));
@@ -285,7 +286,7 @@ fn unknown<'a>(what: &str, word: &str, whose: &str, known: impl Iterator<Item = 
     Failure::Usage(format!("there is no {what} `{word}`{whose}{hint}"))
 }
 
-/// For shells that complete a command line.
+/// Returns the words that may follow `arguments`, for shell completion.
 pub(crate) fn next_words(arguments: &[String]) -> Vec<String> {
     let mut words = arguments.iter().map(String::as_str);
     let group = loop {

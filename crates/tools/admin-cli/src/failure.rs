@@ -1,13 +1,13 @@
-//! Why a verb did not do what it was asked for.
+//! The errors of `hulse admin`.
 
 use http_client::StatusCode;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// The command line does not say what to do.
+    /// The command line is invalid.
     #[error("{0}")]
     Usage(String),
-    /// The server says no, and why.
+    /// The server rejected the request.
     #[error("{reason}")]
     Refused { status: StatusCode, reason: String },
     #[error(transparent)]
@@ -16,10 +16,10 @@ pub(crate) enum Failure {
     Conf(#[from] client::ConfError),
     #[error(transparent)]
     Credentials(#[from] client::CredentialsError),
-    /// The server's answer is not what was asked for.
+    /// The server's response does not have the expected format.
     #[error("cannot read the server's answer: {0}")]
     Answer(String),
-    /// What was waited for went wrong at the server.
+    /// A server-side operation that the verb waited for has failed.
     #[error("{0}")]
     Failed(String),
     #[error("cannot start")]

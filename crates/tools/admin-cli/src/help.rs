@@ -1,4 +1,4 @@
-//! What `--help` prints.
+//! Generates the `--help` text.
 
 use crate::command_line::{ROOT_OPTIONS, shown};
 use crate::table::{Group, Opt, Verb, groups};
@@ -20,7 +20,7 @@ fn of_all() -> String {
         })
         .collect();
     format!(
-        "Look after any Pulsar server, with the commands of the original's pulsar-admin\n\n\
+        "Administer any Pulsar server with the commands of pulsar-admin\n\n\
          Usage: hulse admin [OPTIONS] GROUP VERB …\n\nGroups:\n{}\nOptions:\n{}\n\
          `hulse admin GROUP` lists the verbs of a group, `hulse admin GROUP VERB --help` the options of a verb.",
         columns(&groups),
@@ -48,7 +48,7 @@ fn of_verb(group: &Group, verb: &Verb) -> String {
     out
 }
 
-/// `-s, --subscription TEXT (required)`
+/// Formats the names of an option, for example `-s, --subscription TEXT (required)`.
 fn names(option: &Opt) -> String {
     let mut out = option.names.join(", ");
     if !option.off.is_empty() {
@@ -66,7 +66,7 @@ fn names(option: &Opt) -> String {
     out
 }
 
-/// The second column begins where most of the first have ended; what is longer has a line of its own.
+/// Formats two columns. A name that is too long for the first column gets a line of its own.
 fn columns(rows: &[(String, &str)]) -> String {
     const MOST: usize = 44;
     let widths = rows.iter().map(|(name, _)| name.chars().count()).filter(|width| *width <= MOST);

@@ -1,18 +1,19 @@
-//! JSON as text, with its fields in the order in which they came.
+//! Reformats JSON text while preserving the order of its fields.
 
 use serde_json::Value;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Style {
-    /// `"a" : 1`, lists in one line: what most verbs of the original print.
+    /// `"a" : 1`, with arrays on one line. Most verbs of `pulsar-admin` print this style.
     Wide,
-    /// `"a": 1`, every item on a line, so many spaces deep: what its others print.
+    /// `"a": 1`, with every item on its own line, indented by this many spaces. The other verbs of `pulsar-admin` print
+    /// this style.
     Tall(usize),
-    /// Without any space.
+    /// No whitespace.
     Dense,
 }
 
-/// The same JSON in another style; `None`: it is none.
+/// Reformats JSON in the given style. Returns `None` if `text` is not valid JSON.
 pub(crate) fn restyle(text: &str, style: Style) -> Option<String> {
     serde_json::from_str::<Value>(text).ok()?;
     let dense = without_spaces(text);
@@ -20,7 +21,7 @@ pub(crate) fn restyle(text: &str, style: Style) -> Option<String> {
         return Some(dense);
     }
     let mut out = String::with_capacity(dense.len() * 2);
-    // What is open, and whether its items have lines of their own.
+    // For each open object or array, whether its items get their own lines.
     let mut open: Vec<bool> = Vec::new();
     let line = |out: &mut String, open: &[bool]| {
         let width = if let Style::Tall(width) = style { width } else { 2 };

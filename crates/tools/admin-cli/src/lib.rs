@@ -1,11 +1,18 @@
-//! `hulse admin`: groups, verbs, options, output and exit codes of the original's `pulsar-admin` (4.0), for any Pulsar server.
+//! `hulse admin`: a client for the admin API of any Pulsar server, with the groups, verbs, options, output and exit
+//! codes of `pulsar-admin` 4.0.
 //!
-//! What lives here: one [`table`] of verbs, with the request that each makes; what reads a command line against it, sends the
-//! request and prints the answer. Verbs that ask more than once are functions in `special.rs`. What it must never know: that there
-//! is a server in the same binary.
+//! This crate contains one [`table`] of verbs with the HTTP request of each, and the code that parses a command line
+//! against that table, sends the request and prints the response. It must not depend on the server, even though both
+//! are in the same binary.
 //!
-//! Read first: the head of `table.rs`, then `verbs/topics.txt`. Tests: `tests.rs` compares the request of every verb with those
-//! that the original's client makes (`tests/requests.tsv`, made by `tests/e2e/test_admin_cli.py`); with a real server the same file.
+//! Read first: the module documentation of `table.rs`, then `verbs/topics.txt`. `tests.rs` compares the request of
+//! every verb with the one that `pulsar-admin` makes, as recorded in `tests/requests.tsv` by
+//! `tests/e2e/test_admin_cli.py`. That script also tests against a real server.
+//!
+//! - To change a verb's options, request or output, start in `verbs/`.
+//! - To change a verb that makes several requests, start in `special.rs`.
+//! - To change how verbs are compared with `pulsar-admin`, start in `tests/e2e/admin_cases.py` and
+//!   `tests/e2e/admin_verbs.py`.
 
 mod command_line;
 mod failure;
@@ -35,7 +42,7 @@ use crate::server::{Remote, Server, now_ms};
 use crate::special::Work;
 use crate::table::Act;
 
-/// Does what the words behind `hulse admin` say.
+/// Runs the command given by the arguments after `hulse admin`, prints its output and returns the exit code.
 pub fn run(arguments: &[String]) -> ExitCode {
     let mut out = String::new();
     let done = serve(arguments, &mut out);
@@ -44,15 +51,15 @@ pub fn run(arguments: &[String]) -> ExitCode {
     }
     let Err(failure) = done else { return ExitCode::SUCCESS };
     cli_tools::complain(&match &failure {
-        // As the original: scripts look for the second line.
+        // This is the format of `pulsar-admin`; scripts look for the `Reason:` line.
         Failure::Refused { reason, .. } => format!("{reason}\n\nReason: {reason}"),
-        Failure::Usage(_) => format!("hulse admin: {failure}\n`--help` behind a group or a verb tells more"),
+        Failure::Usage(_) => format!("hulse admin: {failure}\nadd `--help` after a group or a verb for its usage"),
         _ => format!("hulse admin: {}", cli_tools::chain(&failure)),
     });
     ExitCode::FAILURE
 }
 
-/// What may follow these words: groups, verbs or options.
+/// Returns the groups, verbs or options that may follow `arguments`, for shell completion.
 pub fn next_words(arguments: &[String]) -> Vec<String> {
     command_line::next_words(arguments)
 }
@@ -80,7 +87,7 @@ fn serve(arguments: &[String], out: &mut String) -> Result<(), Failure> {
     runtime.block_on(execute(&order, &mut server, out, format))
 }
 
-/// Does what the verb is about, and adds to `out` what there is to print, also when it fails.
+/// Executes the verb and appends its output to `out`, which may also receive output if the verb fails.
 async fn execute<S: Server>(order: &Order, server: &mut S, out: &mut String, format: Format) -> Result<(), Failure> {
     match order.act()? {
         Act::Refuse(reason) => Err(Failure::Usage((*reason).to_owned())),
@@ -95,7 +102,7 @@ async fn execute<S: Server>(order: &Order, server: &mut S, out: &mut String, for
     }
 }
 
-/// Asks the terminal until there is a clear answer.
+/// Asks the user for confirmation, repeating the question until the answer is yes or no.
 fn agrees(question: &str) -> Result<bool, Failure> {
     loop {
         let mut err = std::io::stderr().lock();
@@ -105,7 +112,7 @@ fn agrees(question: &str) -> Result<bool, Failure> {
         match answer.trim().to_ascii_lowercase().as_str() {
             "y" | "yes" => return Ok(true),
             "n" | "no" => return Ok(false),
-            // Nobody is there to answer.
+            // The end of the input counts as no.
             _ if read == 0 => return Ok(false),
             _ => {}
         }
@@ -122,16 +129,16 @@ impl Root {
             None | Some("text") => Ok(Format::Text),
             Some("json") => Ok(Format::Json),
             Some("table") => Ok(Format::Table),
-            Some(other) => Err(Failure::Usage(format!("cannot take `--output {other}`: expected text, json or table"))),
+            Some(other) => Err(Failure::Usage(format!("invalid value in `--output {other}`: expected text, json or table"))),
         }
     }
 
-    /// What the command line says counts more than `client.conf`.
+    /// Builds the HTTP client. Command-line options override `client.conf`.
     fn server(&self) -> Result<Remote, Failure> {
         let mut conf =
             ClientConf::choose(self.get("--conf-file").map(Path::new), self.get("--context"), &["PULSAR_CLIENT_CONF"])?;
         if self.get("--auth-plugin").is_some() {
-            // Those of the file belong to another plugin.
+            // The parameters in the file belong to a different plugin.
             conf.set("authParams", Some(String::new()));
         }
         for (key, option) in [
@@ -151,17 +158,17 @@ impl Root {
             Some(("http", _)) if credentials.certificate().is_none() => None,
             Some(("http", _)) => {
                 return Err(Failure::Usage(format!(
-                    "a certificate cannot be shown to {url}: use its https:// address"
+                    "cannot use a TLS client certificate (mTLS) with {url}: use its https:// address"
                 )));
             }
             _ => {
                 return Err(Failure::Usage(format!(
-                    "cannot take the address {url}: expected http://HOST:PORT or https://…"
+                    "invalid admin URL {url}: expected http://HOST:PORT or https://…"
                 )));
             }
         };
         let seconds = self.get("--request-timeout").unwrap_or("300");
-        let wrong = |_| Failure::Usage(format!("cannot take `--request-timeout {seconds}`: expected seconds"));
+        let wrong = |_| Failure::Usage(format!("invalid value in `--request-timeout {seconds}`: expected seconds"));
         Ok(Remote::new(url, credentials, Duration::from_secs(seconds.parse().map_err(wrong)?), tls))
     }
 }

@@ -1,4 +1,4 @@
-//! Stored messages, as the answers of a server hold them and as the original prints them.
+//! Parses stored messages from admin API responses and prints them as `pulsar-admin` does.
 
 use http_client::HeaderMap;
 use pulsar_proto::batch::BatchReader;
@@ -9,10 +9,10 @@ use crate::print::line;
 use crate::server::Reply;
 use crate::values;
 
-/// One message, also one of a batch.
+/// A single message, which may be part of a batch.
 #[derive(Debug)]
 pub(crate) struct Message {
-    /// `LEDGER:ENTRY`
+    /// The position of the entry, as `LEDGER:ENTRY`.
     position: String,
     batch_index: Option<usize>,
     publish_time: i64,
@@ -26,13 +26,13 @@ pub(crate) struct Message {
 }
 
 pub(crate) fn print(out: &mut String, reply: &Reply, as_json: bool) -> Result<(), Failure> {
-    // The original shows the first of a batch.
+    // `pulsar-admin` shows only the first message of a batch.
     let Some(message) = read(reply)?.into_iter().next() else { return Ok(()) };
     message.print(out, false, as_json);
     Ok(())
 }
 
-/// The messages of an entry.
+/// Parses the messages of the entry in `reply`.
 pub(crate) fn read(reply: &Reply) -> Result<Vec<Message>, Failure> {
     let headers = &reply.headers;
     let time = |name| header(headers, name).and_then(|text| values::date(&text).or_else(|| text.parse().ok()));
@@ -115,7 +115,7 @@ impl Message {
     }
 }
 
-/// Sixteen bytes a line, as numbers and as text.
+/// Formats a hex dump with sixteen bytes per line.
 fn dump(bytes: &[u8]) -> String {
     if bytes.is_empty() {
         return String::new();

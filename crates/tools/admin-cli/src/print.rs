@@ -1,4 +1,4 @@
-//! What of an answer is printed, and how.
+//! Formats server responses for output.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use crate::message;
 use crate::server::Reply;
 use crate::table::Output;
 
-/// `--output`
+/// The output format selected by `--output`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Format {
-    /// As the original prints it.
+    /// The format of `pulsar-admin`.
     #[default]
     Text,
     Json,
     Table,
 }
 
-/// Adds lines for an answer.
+/// Appends the formatted response to `out`.
 pub(crate) fn answer(
     out: &mut String,
     order: &Order,
@@ -45,7 +45,7 @@ pub(crate) fn answer(
         return message::print(out, reply, format == Format::Json);
     }
     let text = reply.text();
-    // Nothing is set.
+    // An empty response means that no value is set.
     let text = if text.is_empty() { "null" } else { &text };
     match format {
         Format::Json | Format::Table => {
@@ -86,7 +86,7 @@ pub(crate) fn answer(
     Ok(())
 }
 
-/// JSON for those who did not ask for text.
+/// Formats JSON for `--output json` or `--output table`.
 pub(crate) fn formatted(text: &str, format: Format) -> String {
     match format {
         Format::Table => table(text),
@@ -99,7 +99,7 @@ pub(crate) fn line(out: &mut String, text: &str) {
     out.push('\n');
 }
 
-/// Some servers answer with bare text where others have JSON.
+/// Reformats JSON and passes other text through, because some servers respond with plain text where others use JSON.
 fn json(text: &str, style: Style) -> String {
     restyle(text, style).unwrap_or_else(|| text.to_owned())
 }
@@ -112,7 +112,7 @@ fn unquoted(text: &str) -> String {
     serde_json::from_str(text).unwrap_or_else(|_| text.to_owned())
 }
 
-/// Fills in `{x}`.
+/// Replaces the `{x}` placeholders in a verb's fixed output text.
 fn said(text: &str, order: &Order) -> String {
     let mut text = text.replace("{package-name}", order.text("package"));
     for (name, value) in &order.values {
@@ -123,7 +123,8 @@ fn said(text: &str, order: &Order) -> String {
     text
 }
 
-/// Classes of the original whose text scripts may look for: name, and its fields in order, by the names they have in JSON.
+/// The Pulsar classes whose `toString` output scripts may parse. Each has its name and its fields in order, as (Java
+/// name, JSON name).
 const CLASSES: [(&str, &[(&str, &str)]); 4] = [
     (
         "BacklogQuotaImpl",
@@ -143,13 +144,13 @@ const CLASSES: [(&str, &[(&str, &str)]); 4] = [
     ("AutoFailoverPolicyDataImpl", &[("policyType", "policy_type"), ("parameters", "parameters")]),
 ];
 
-/// A value as Java writes it: `[a, b]`, `{a=1}`, `Class(a=1)`.
+/// Formats a value as Java's `toString` does: `[a, b]`, `{a=1}`, `Class(a=1)`.
 fn java(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Array(items) => format!("[{}]", items.iter().map(java).collect::<Vec<_>>().join(", ")),
         Value::Object(fields) => {
-            // Optional fields come at the end, if at all.
+            // A class is recognized by one of its first two fields, because any optional fields come last.
             let class = CLASSES.iter().find(|(_, known)| {
                 fields.contains_key(known[known.len().min(2) - 1].1)
                     && fields.keys().all(|key| known.iter().any(|(_, json)| json == key))
@@ -170,7 +171,7 @@ fn java(value: &Value) -> String {
     }
 }
 
-/// Columns for people: a list of objects has a line for each, an object a line for each field.
+/// Formats JSON as an aligned table, with one row per element of an array or per field of an object.
 fn table(text: &str) -> String {
     let cell = |value: &Value| match value {
         Value::String(text) => text.clone(),
@@ -206,7 +207,7 @@ fn table(text: &str) -> String {
     out
 }
 
-/// Fields of fields as `a.b`.
+/// Flattens nested objects into keys of the form `a.b`.
 fn flat(prefix: &str, fields: &serde_json::Map<String, Value>) -> Vec<(String, Value)> {
     let mut out = Vec::new();
     for (key, value) in fields {

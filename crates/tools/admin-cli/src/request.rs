@@ -1,4 +1,4 @@
-//! From a verb with values to the request that is sent.
+//! Builds the HTTP request for a verb from its template and values.
 
 use bytes::Bytes;
 use pulsar_proto::NamespaceName;
@@ -13,7 +13,7 @@ use crate::values;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Request {
     pub(crate) method: &'static str,
-    /// With the query.
+    /// The path, including the query string.
     pub(crate) path: String,
     pub(crate) body: Option<Bytes>,
     pub(crate) content_type: &'static str,
@@ -30,7 +30,7 @@ impl Request {
 }
 
 impl Order {
-    /// What is to be done with these values.
+    /// Returns the action of the first step whose guards match the given values.
     pub(crate) fn act(&self) -> Result<&Act, Failure> {
         let holds = |guard: &Guard| match guard {
             Guard::Given(name) => self.values.get(name).is_some_and(|value| *value != Value::Bool(false)),
@@ -38,7 +38,7 @@ impl Order {
             Guard::Is(name, value) => self.values.get(name).map(plain).as_deref() == Some(*value),
         };
         let step = self.verb.steps.iter().find(|step| step.guards.iter().all(holds));
-        step.map(|step| &step.act).ok_or_else(|| Failure::Usage("these options do not go together".to_owned()))
+        step.map(|step| &step.act).ok_or_else(|| Failure::Usage("these options cannot be combined".to_owned()))
     }
 
     pub(crate) fn request(&self, template: &Template) -> Result<Request, Failure> {
@@ -53,11 +53,11 @@ impl Order {
         Ok(Request::new(template.method, path, body.flatten()))
     }
 
-    /// Fills in `{x}`. A part of the query whose value is missing is left out.
+    /// Expands the `{x}` placeholders of a path template. A query parameter without a value is omitted.
     pub(crate) fn path(&self, template: &str) -> String {
         let (path, query) = template.split_once('?').unwrap_or((template, ""));
         let is_whole = ["/admin/", "/lookup/", "/proxy-stats/"].iter().any(|root| path.starts_with(root));
-        // Names of the old kind, with a cluster in them, have paths of their own.
+        // Legacy v1 names, which include a cluster, use the v1 API paths.
         let version = if self.has_old_name() { "/admin" } else { "/admin/v2" };
         let mut out = if is_whole { "" } else { version }.to_owned();
         out.push_str(&self.filled(path).unwrap_or_default());
@@ -75,7 +75,7 @@ impl Order {
         namespace().or_else(topic).is_some()
     }
 
-    /// A list is as many parts as it has items.
+    /// Expands one query parameter. A list value repeats the parameter for each item.
     fn query(&self, template: &str) -> Vec<String> {
         let place = template.split_once("={").and_then(|(name, place)| Some((name, place.strip_suffix('}')?)));
         match place.and_then(|(name, place)| Some((name, self.values.get(place)?.as_array()?))) {
@@ -99,11 +99,11 @@ impl Order {
         Some(out)
     }
 
-    /// A value as a part of a path.
+    /// Returns the value of placeholder `name`, encoded for use in a URL.
     fn part(&self, name: &str) -> Option<String> {
         match name {
             "topic" | "persistent" => Some(values::topic(self.values.get(name)?.as_str()?).ok()?.rest_path()),
-            // Where the path says itself that it is about topics.
+            // Schema paths name the topic without its domain.
             "schema-topic" => {
                 let path = self
                     .topic()
@@ -112,7 +112,7 @@ impl Order {
                     .rest_path();
                 path.split_once('/').map(|(_, path)| path.to_owned())
             }
-            // Its parts are those of the path.
+            // The slashes in these values are path separators and are not escaped.
             "namespace" | "tenant/cluster" => self.values.get(name)?.as_str().map(str::to_owned),
             "package" if self.text(name).contains('@') => values::package(self.text(name)),
             "package" => values::package(&format!("{}@latest", self.text(name))),
@@ -121,14 +121,15 @@ impl Order {
                 "" => Some(format!("{}/{}/{}", self.text("tenant"), self.text("namespace"), self.text("name"))),
                 whole => Some(whole.to_owned()),
             },
-            // Servers undo this once more than they undo escapes.
+            // Servers form-decode a subscription name in addition to the usual percent-decoding.
             "subscription" | "sub" if self.values.contains_key("namespace") => Some(encode_form(self.text(name))),
             "subscription" => Some(http_client::escaped(&encode_form(self.text(name)))),
             _ => Some(http_client::escaped(&plain(self.values.get(name)?))),
         }
     }
 
-    /// Fills in `$x` and `$x.y`. What is missing is left out of objects; `None`: the whole is missing.
+    /// Expands the `$x` and `$x.y` placeholders of a body template. Object fields without a value are omitted. Returns
+    /// `None` if the whole body has no value.
     pub(crate) fn body(&self, template: &str) -> Result<Option<Value>, Failure> {
         let shared =
             template.strip_prefix('$').and_then(|name| self.verb.bodies.iter().find(|(body, _)| *body == name));
@@ -160,7 +161,7 @@ impl Order {
     }
 }
 
-/// A text without quotation marks, a list with commas.
+/// Formats a string without quotes and a list as comma-separated items.
 fn plain(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -169,7 +170,7 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// Makes JSON of a template: `$x` becomes `"$x"`.
+/// Turns a body template into valid JSON by replacing `$x` with `"$x"`.
 fn quote_places(template: &str) -> String {
     let mut out = String::new();
     let mut rest = template;

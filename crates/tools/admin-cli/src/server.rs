@@ -1,4 +1,4 @@
-//! The server that is asked, over HTTP.
+//! Sends admin API requests over HTTP, following redirects and failing over between hosts.
 
 use std::future::Future;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,7 +13,7 @@ use tls::ClientTls;
 use crate::failure::Failure;
 use crate::request::Request;
 
-/// What came back when the server did what it was asked.
+/// A successful HTTP response.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reply {
     pub(crate) headers: HeaderMap,
@@ -25,7 +25,7 @@ impl Reply {
         String::from_utf8_lossy(&self.body).trim().to_owned()
     }
 
-    /// `null` where the server has nothing to say.
+    /// Parses the body as JSON. An empty body is `null`.
     pub(crate) fn json(&self) -> Result<Value, Failure> {
         match self.body.trim_ascii() {
             b"" => Ok(Value::Null),
@@ -38,25 +38,25 @@ impl Reply {
     }
 }
 
-/// Whom verbs ask. Tests have one that only writes down.
+/// The interface through which verbs send requests. Tests use an implementation that only records them.
 pub(crate) trait Server {
     fn ask(&mut self, request: Request) -> impl Future<Output = Result<Reply, Failure>>;
-    /// Before something is asked again.
+    /// Waits between two polls of a status.
     fn pause(&mut self) -> impl Future<Output = ()>;
 }
 
 pub(crate) struct Remote {
-    /// `http://HOST:PORT` of brokers or proxies; the next is asked when one cannot be reached.
+    /// The base URLs (`http://HOST:PORT`) of brokers or proxies. If one is unreachable, the next is tried.
     places: Vec<String>,
     credentials: Credentials,
     timeout: Duration,
     tls: Option<ClientTls>,
 }
 
-/// Statistics of all topics of a large broker come in one piece.
+/// The maximum response size. It is large because the statistics of all topics of a broker arrive in one response.
 const MAX_ANSWER_BYTES: usize = 1 << 30;
 
-/// Brokers send to whoever serves a topic.
+/// The maximum number of redirects. Brokers redirect a request to the topic's owner.
 const MAX_REDIRECTS: usize = 10;
 
 impl Server for Remote {
@@ -68,7 +68,7 @@ impl Server for Remote {
                 done => return done,
             }
         }
-        Err(last.map_or_else(|| Failure::Usage("the address names no server".to_owned()), Failure::Request))
+        Err(last.map_or_else(|| Failure::Usage("the admin URL contains no host".to_owned()), Failure::Request))
     }
 
     async fn pause(&mut self) {
@@ -77,7 +77,7 @@ impl Server for Remote {
 }
 
 impl Remote {
-    /// `url` may name several hosts, with commas between them.
+    /// Creates a client. `url` may list several hosts, separated by commas.
     pub(crate) fn new(url: &str, credentials: Credentials, timeout: Duration, tls: Option<ClientTls>) -> Self {
         let (scheme, hosts) = url.split_once("://").unwrap_or(("http", url));
         let hosts = hosts.split(',').map(|host| host.trim().trim_end_matches('/')).filter(|host| !host.is_empty());
@@ -90,16 +90,16 @@ impl Remote {
             let answer = self.send(request, &url).await?;
             let place = answer.headers.get(header::LOCATION).and_then(|place| place.to_str().ok());
             match place.filter(|_| answer.status.is_redirection()) {
-                // Credentials never go from TLS to clear.
+                // Never follow a redirect from TLS to plaintext, which would expose the credentials.
                 Some(place) if url.starts_with("https:") && !place.starts_with("https:") => {
-                    return Err(Failure::Answer(format!("it sends to {place}, which is not encrypted")));
+                    return Err(Failure::Answer(format!("it redirects to {place}, which does not use TLS")));
                 }
                 Some(place) => url = place.to_owned(),
                 None if answer.status.is_success() => return Ok(Reply { headers: answer.headers, body: answer.body }),
                 None => return Err(refusal(&answer)),
             }
         }
-        Err(Failure::Answer("brokers send to each other without end".to_owned()))
+        Err(Failure::Answer("too many redirects between brokers".to_owned()))
     }
 
     async fn send(&self, request: &Request, url: &str) -> Result<Answer, Failure> {
@@ -107,20 +107,20 @@ impl Remote {
         headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
         if let Some(text) = self.credentials.authorization().await? {
             let text =
-                HeaderValue::from_str(&text).map_err(|_| Failure::Usage("credentials hold a line break".to_owned()))?;
+                HeaderValue::from_str(&text).map_err(|_| Failure::Usage("the credentials contain a line break".to_owned()))?;
             headers.insert(header::AUTHORIZATION, text);
         }
         if request.method != "GET" {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(request.content_type));
         }
-        let method = Method::from_bytes(request.method.as_bytes()).expect("the table has methods of HTTP");
+        let method = Method::from_bytes(request.method.as_bytes()).expect("the verb table contains only valid HTTP methods");
         let body = request.body.clone().unwrap_or_default();
         let limits = Limits { time: self.timeout, answer_bytes: MAX_ANSWER_BYTES };
         Ok(http_client::send(http_client::Request { method, url, headers, body }, limits, self.tls.as_ref()).await?)
     }
 }
 
-/// The reason in the body, or the status with whatever text there is.
+/// Converts an error response to a [`Failure`], using the `reason` in its body or else the HTTP status and body text.
 fn refusal(answer: &Answer) -> Failure {
     let json: Option<Value> = serde_json::from_slice(&answer.body).ok();
     let reason = json.as_ref().and_then(|json| json.get("reason")?.as_str()).map(str::to_owned);
@@ -136,8 +136,8 @@ pub(crate) fn is_missing(failure: &Failure) -> bool {
     matches!(failure, Failure::Refused { status: StatusCode::NOT_FOUND, .. })
 }
 
-/// Since 1970.
-#[expect(clippy::disallowed_methods, reason = "people say how long ago, servers want a time")]
+/// Returns the current Unix time in milliseconds.
+#[expect(clippy::disallowed_methods, reason = "users give relative times, but the server needs an absolute one")]
 pub(crate) fn now_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)

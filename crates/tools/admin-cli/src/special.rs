@@ -1,4 +1,4 @@
-//! Verbs that ask more than once, or make something of the answer.
+//! The verbs that send several requests or post-process the response.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use crate::request::Request;
 use crate::server::{Server, is_missing};
 use crate::values;
 
-/// Everything around a verb's work.
+/// The context of a special verb: its arguments, the server and the output.
 pub(crate) struct Work<'a, S> {
     pub(crate) order: &'a Order,
     pub(crate) server: &'a mut S,
@@ -22,7 +22,7 @@ pub(crate) struct Work<'a, S> {
     pub(crate) format: Format,
 }
 
-/// Does what the table calls so.
+/// Runs the special verb that the table refers to as `name`.
 pub(crate) async fn run<S: Server>(name: &str, work: &mut Work<'_, S>) -> Result<(), Failure> {
     match name {
         "lookup" => work.lookup().await,
@@ -50,7 +50,7 @@ pub(crate) async fn run<S: Server>(name: &str, work: &mut Work<'_, S>) -> Result
         "download-package" => work.download_package().await,
         "get-schema" => work.get_schema().await,
         "list-coordinators" => work.list_coordinators().await,
-        _ => Err(Failure::Usage(format!("the table names `{name}`, which nobody does"))),
+        _ => Err(Failure::Usage(format!("the verb table refers to `{name}`, which is not implemented"))),
     }
 }
 
@@ -71,7 +71,7 @@ impl<S: Server> Work<'_, S> {
         line(self.out, text);
     }
 
-    /// Something made of answers, in the format that is wanted; `text`: as the original prints it.
+    /// Prints a computed value in the requested format. `text` prints it in the format of `pulsar-admin`.
     fn show(&mut self, value: &Value, text: impl FnOnce(&mut String)) {
         match self.format {
             Format::Text => text(self.out),
@@ -81,12 +81,12 @@ impl<S: Server> Work<'_, S> {
 
     async fn upload_package(&mut self) -> Result<(), Failure> {
         const FORM: &str = "multipart/form-data; boundary=hulse-7f3c9a51e8b24d06a1c5";
-        let (_, boundary) = FORM.split_once('=').expect("it stands above");
+        let (_, boundary) = FORM.split_once('=').expect("FORM contains `=`");
         let file = self.order.text("path");
         let content = fs::read(file).map_err(|error| Failure::Usage(format!("cannot read {file}: {error}")))?;
         let between = format!("--{boundary}");
         if content.windows(between.len()).any(|here| here == between.as_bytes()) {
-            return Err(Failure::Usage(format!("{file} holds `{between}`, which would end its upload: compress it")));
+            return Err(Failure::Usage(format!("{file} contains the multipart boundary `{between}` and cannot be uploaded: compress it first")));
         }
         let metadata = r#"{"description":$description,"contact":$contact,"properties":$properties}"#;
         let metadata = self.order.body(metadata)?.unwrap_or_default();
@@ -152,7 +152,8 @@ impl<S: Server> Work<'_, S> {
         Ok(())
     }
 
-    /// One topic, those of a file, or those whose names match. What fails does not keep the others.
+    /// Deletes one topic, the topics listed in a file, or the topics that match a regex. A failure does not stop the
+    /// remaining deletions.
     async fn delete_topics(&mut self) -> Result<(), Failure> {
         let given = self.order.text("topics").to_owned();
         let topics = match (self.order.is("from-file"), self.order.is("regex")) {
@@ -183,15 +184,15 @@ impl<S: Server> Work<'_, S> {
             }
         }
         if failed > 0 {
-            return Err(Failure::Failed(format!("{failed} of {} topics are not deleted", topics.len())));
+            return Err(Failure::Failed(format!("{failed} of {} topics could not be deleted", topics.len())));
         }
         Ok(())
     }
 
-    /// The topics of the pattern's namespace that match it whole.
+    /// Returns the topics of the pattern's namespace whose full name matches the pattern.
     async fn matching(&mut self, pattern: &str) -> Result<Vec<String>, Failure> {
         let topic = values::topic(pattern).map_err(Failure::Usage)?;
-        let wrong = |error| Failure::Usage(format!("cannot read the pattern: {error}"));
+        let wrong = |error| Failure::Usage(format!("cannot parse the regular expression: {error}"));
         let regex = regex::Regex::new(&format!("^(?:{topic})$")).map_err(wrong)?;
         let mut found = Vec::new();
         for domain in ["persistent", "non-persistent"] {
@@ -262,7 +263,8 @@ impl<S: Server> Work<'_, S> {
         Ok(())
     }
 
-    /// Of something that the server does on its own.
+    /// Prints the status of a background operation on the server (compaction or offload), optionally waiting for it to
+    /// finish.
     async fn status(&mut self, segment: &str, what: &str, doing: &str) -> Result<(), Failure> {
         let path = format!("/{{persistent}}/{segment}");
         let mut status = self.get(&path).await?;
@@ -284,7 +286,8 @@ impl<S: Server> Work<'_, S> {
         Ok(())
     }
 
-    /// The newest ledgers that fit into the size stay; everything before them moves.
+    /// Triggers an offload. The newest ledgers that fit within the size threshold stay in BookKeeper, and all older
+    /// ones are offloaded.
     async fn offload(&mut self) -> Result<(), Failure> {
         let limit = self.order.values.get("size-threshold").and_then(Value::as_i64).unwrap_or(0);
         let stats = self.get("/{persistent}/internalStats?metadata=false").await?;
@@ -370,7 +373,8 @@ impl<S: Server> Work<'_, S> {
         Ok(())
     }
 
-    /// Some kinds of storage have names of their own for the same things, and brokers of before know only those.
+    /// Sets offload policies. Values are also sent under the driver-specific field names (S3, GCS), because older
+    /// brokers know only those.
     async fn offload_policies(&mut self) -> Result<(), Failure> {
         let values = &self.order.values;
         let mut policies = json!({
@@ -517,18 +521,18 @@ impl<S: Server> Work<'_, S> {
     }
 }
 
-/// Over TLS where there is no other way.
+/// Returns the broker's plaintext URL from a lookup response, or its TLS URL if there is none.
 fn broker_of(lookup: &Value) -> &str {
     let url = |name: &str| lookup[name].as_str().filter(|url| !url.is_empty());
     url("brokerUrl").or(url("brokerUrlTls")).unwrap_or("null")
 }
 
-/// `LEDGER:ENTRY:PARTITION`
+/// Formats a message id as `LEDGER:ENTRY:PARTITION`.
 fn id_text(id: &Value) -> String {
     format!("{}:{}:{}", id["ledgerId"], id["entryId"], id["partitionIndex"])
 }
 
-/// What clients call a schema; its text is shown as the JSON that it mostly is.
+/// Converts a schema response to the form that clients use. The schema text is embedded as JSON if it is valid JSON.
 fn schema(answer: &Value) -> Value {
     let text = answer["data"].as_str().unwrap_or_default();
     let text = serde_json::from_str(text).unwrap_or_else(|_| Value::from(text));

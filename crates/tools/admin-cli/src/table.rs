@@ -1,40 +1,40 @@
-//! The table of groups, verbs, options and requests, and how its text is read.
+//! The table of groups, verbs, options and requests, and its parser.
 //!
-//! The text stands in `verbs/*.txt`. A line without indentation begins something:
+//! The table is defined in `verbs/*.txt`. A line without indentation starts a section:
 //!
 //! ```text
 //! group NAME[,NAME…] ABOUT             the verbs below belong to it
-//! VERB[,VERB…] ARGUMENT… : ABOUT       a verb; an argument is a kind (topic, persistent, namespace, package) or any text
+//! VERB[,VERB…] ARGUMENT… : ABOUT       a verb; each argument is a kind (topic, persistent, namespace, package) or any text
 //! policy NAME[,NAME…] SEGMENT [applied] [kept] : ABOUT     get-NAME, set-NAME and remove-NAME (not if `kept`) below `at`
-//! at ARGUMENT PATH                     where policies of the group are
-//! global                               from here on verbs have `--global`
-//! hidden                               from here on verbs are not listed
+//! at ARGUMENT PATH                     the base path of the group's policies
+//! global                               the following verbs have `--global`
+//! hidden                               the following verbs are not listed in the help
 //! ```
 //!
 //! What is indented belongs to the verb:
 //!
 //! ```text
-//! -s --long KIND[=DEFAULT|!]  ABOUT    an option, `!`: required; its value is called as the first long name
-//! --on -o | --off either!  ABOUT       one of both, as true or false
-//! @NAME                                the options called so in `shared.txt`; `$NAME` is the body they make
+//! -s --long KIND[=DEFAULT|!]  ABOUT    an option, `!`: required; its value is named after the first long name
+//! --on -o | --off either!  ABOUT       exactly one of the two, giving true or false
+//! @NAME                                the option set NAME of `shared.txt`; `$NAME` is its request body
 //! [GUARD…] METHOD PATH[?QUERY] [BODY]  the request, if all guards hold: `x` given, `!x` not given, `x=value`
-//! … METHOD PATH text $x                  the body is a bare text, not JSON
-//! [GUARD…] no TEXT                     instead: refused with this text
-//! [GUARD…] ! NAME                      instead: a function of `special.rs`
+//! … METHOD PATH text $x                  the body is plain text, not JSON
+//! [GUARD…] no TEXT                     no request: fail with this error text
+//! [GUARD…] ! NAME                      no request: call a function of `special.rs`
 //! + METHOD PATH …                      one more request, after the line above
-//! set [METHOD] BODY, set ?QUERY        of a policy: what `set-NAME` sends
-//! = OUTPUT                             what is printed, see [`Output`]
-//! ask TEXT                             a question to be answered first, unless `--force` is given
+//! set [METHOD] BODY, set ?QUERY        in a policy: the request that `set-NAME` sends
+//! = OUTPUT                             the output format, see [`Output`]
+//! ask TEXT                             a confirmation prompt, unless `--force` is given
 //! ```
 //!
-//! The first request whose guards hold is sent. `{x}` in a path and `$x` in a body stand for values; what is not given is left
-//! out of queries and objects.
+//! The first request whose guards hold is sent. `{x}` in a path and `$x` in a body are placeholders for values. Query
+//! parameters and object fields without a value are omitted.
 
 use crate::values::Kind;
 
 const SHARED: &str = include_str!("verbs/shared.txt");
 
-/// In the order of the help.
+/// The verb tables, in the order in which the help lists their groups.
 const GROUPS: [&str; 5] = [
     include_str!("verbs/topics.txt"),
     include_str!("verbs/topic_policies.txt"),
@@ -45,7 +45,7 @@ const GROUPS: [&str; 5] = [
 
 #[derive(Debug)]
 pub(crate) struct Group {
-    /// The first is shown, the others are accepted.
+    /// The group's name followed by its aliases.
     pub(crate) names: Vec<&'static str>,
     pub(crate) about: &'static str,
     lines: Vec<&'static str>,
@@ -58,7 +58,7 @@ pub(crate) struct Verb {
     pub(crate) is_hidden: bool,
     pub(crate) arguments: Vec<&'static str>,
     pub(crate) options: Vec<Opt>,
-    /// Bodies that shared options make together, by name.
+    /// The request body templates of the included option sets, by set name.
     pub(crate) bodies: Vec<(&'static str, &'static str)>,
     pub(crate) steps: Vec<Step>,
     pub(crate) output: Output,
@@ -68,7 +68,7 @@ pub(crate) struct Verb {
 #[derive(Clone, Debug)]
 pub(crate) struct Opt {
     pub(crate) names: Vec<&'static str>,
-    /// Of [`Kind::Either`]: those that say no.
+    /// The negated names of a [`Kind::Either`] option.
     pub(crate) off: Vec<&'static str>,
     pub(crate) kind: Kind,
     pub(crate) is_required: bool,
@@ -77,7 +77,7 @@ pub(crate) struct Opt {
 }
 
 impl Opt {
-    /// What its value is called in paths and bodies.
+    /// Returns the name under which path and body templates refer to the option's value.
     pub(crate) fn key(&self) -> &'static str {
         let long = self.names.iter().find(|name| name.starts_with("--"));
         long.or(self.names.last()).map_or("", |name| name.trim_start_matches('-'))
@@ -99,13 +99,13 @@ pub(crate) enum Guard {
 
 #[derive(Debug)]
 pub(crate) enum Act {
-    /// One after the other.
+    /// Send these requests in order.
     Send(Vec<Template>),
     Refuse(&'static str),
     Special(&'static str),
 }
 
-/// A request with places for values.
+/// A request with placeholders for values.
 #[derive(Debug)]
 pub(crate) struct Template {
     pub(crate) method: &'static str,
@@ -113,34 +113,34 @@ pub(crate) struct Template {
     pub(crate) body: Option<&'static str>,
 }
 
-/// What is printed of an answer.
+/// How a verb prints the response.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Output {
-    /// Answers to GET as JSON in several lines; of others nothing.
+    /// Pretty-printed JSON for a GET request, and nothing for other methods.
     #[default]
     Json,
     Nothing,
-    /// A list, a line each.
+    /// A list, one item per line.
     Lines,
-    /// An object, a line for each key.
+    /// An object, one key per line.
     Map,
-    /// A text, without quotation marks.
+    /// A string without quotes.
     Text,
-    /// The same in capitals.
+    /// A string without quotes, in upper case.
     Upper,
-    /// JSON as another library of the original writes it.
+    /// JSON in the style of Gson, which `pulsar-admin` uses for some verbs.
     Gson,
-    /// JSON in one line; with `--indent` in several.
+    /// JSON on one line, or on several with `--indent`.
     Compact,
-    /// The same for each of a list.
+    /// Like `Compact`, for each item of a list.
     Each,
     /// A stored message.
     Message,
-    /// This text, whatever the answer.
+    /// This fixed text, regardless of the response.
     Say(&'static str),
 }
 
-/// All groups; what belongs to them is read when it is needed.
+/// Returns all groups. Their verbs are parsed on demand by [`Group::verbs`].
 pub(crate) fn groups() -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for line in GROUPS.iter().flat_map(|text| text.lines()) {
@@ -169,7 +169,7 @@ impl Group {
     }
 }
 
-/// What lines above mean for those below.
+/// The parser state for one group: the verbs so far, and the directives that apply to the following lines.
 #[derive(Default)]
 struct Reading {
     verbs: Vec<Verb>,
@@ -178,8 +178,8 @@ struct Reading {
     is_hidden: bool,
 }
 
-const APPLIED: &str = "-ap -a --applied flag  What is in force, wherever it was set";
-const GLOBAL: &str = "-g --global flag  The rule that holds in all clusters";
+const APPLIED: &str = "-ap -a --applied flag  Print the effective policy, even if it is inherited";
+const GLOBAL: &str = "-g --global flag  Use the global policy, which applies in all clusters";
 
 impl Reading {
     fn section(&mut self, head: &'static str, inner: &[&'static str]) {
@@ -190,7 +190,7 @@ impl Reading {
         } else if head == "hidden" {
             self.is_hidden = true;
         } else {
-            let (head, about) = head.split_once(" : ").expect("a verb says what it is about");
+            let (head, about) = head.split_once(" : ").expect("a verb has a description");
             match head.strip_prefix("policy ") {
                 Some(policy) => self.policy(policy, about, inner),
                 None => self.verb(head, about, inner),
@@ -215,7 +215,7 @@ impl Reading {
         self.verbs.push(verb);
     }
 
-    /// Three verbs: what is in force, another value, no value.
+    /// Defines the three verbs of a policy: `get-NAME`, `set-NAME` and `remove-NAME`.
     fn policy(&mut self, head: &'static str, about: &str, inner: &[&'static str]) {
         let words: Vec<&'static str> = head.split(' ').collect();
         let has = |word| words.iter().skip(2).any(|other| *other == word);
@@ -259,7 +259,7 @@ impl Reading {
         set.steps.push(send(method, path(query), body));
 
         let whose = if argument == "namespace" { "broker" } else { "namespace" };
-        let mut remove = verb("remove", &format!("Leave it to the {whose}"));
+        let mut remove = verb("remove", &format!("Remove the policy, so that the {whose}'s setting determines"));
         remove.steps.push(send("DELETE", path(""), None));
 
         let verbs = if has("kept") { vec![get, set] } else { vec![get, set, remove] };
@@ -273,7 +273,7 @@ impl Reading {
 }
 
 impl Verb {
-    /// One of the lines that belong to a verb.
+    /// Parses one of the indented lines that belong to a verb.
     fn line(&mut self, line: &'static str) {
         if line.starts_with('-') {
             return self.options.push(option(line));
@@ -297,7 +297,7 @@ impl Verb {
             Some(rest) => rest.split_once("] ").expect("guards end with a bracket"),
             None => ("", line),
         };
-        let act = match act.split_once(' ').expect("a step has a word and more") {
+        let act = match act.split_once(' ').expect("a step has a keyword and an operand") {
             ("no", text) => Act::Refuse(text),
             ("!", name) => Act::Special(name),
             _ => Act::Send(vec![template(act)]),
@@ -308,7 +308,7 @@ impl Verb {
     fn include(&mut self, name: &'static str) {
         let mut sections = SHARED.split("\noptions ");
         let section = sections.find_map(|section| section.strip_prefix(name)?.strip_prefix('\n'));
-        for line in section.unwrap_or_else(|| panic!("no options are called {name}")).lines() {
+        for line in section.unwrap_or_else(|| panic!("unknown option set {name}")).lines() {
             match line.trim_start().strip_prefix("as ") {
                 Some(body) => self.bodies.push((name, body)),
                 None => self.line(line.trim_start()),
@@ -329,7 +329,7 @@ impl Output {
             "compact" => Output::Compact,
             "each" => Output::Each,
             "message" => Output::Message,
-            _ => Output::Say(text.strip_prefix("say ").unwrap_or_else(|| panic!("no output is called {text}"))),
+            _ => Output::Say(text.strip_prefix("say ").unwrap_or_else(|| panic!("unknown output format {text}"))),
         }
     }
 }

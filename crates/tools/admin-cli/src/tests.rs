@@ -1,4 +1,4 @@
-//! Every verb against the requests that the original's client makes for it.
+//! Compares the requests of every verb with those that Pulsar's admin client makes, and tests parsing and help.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use crate::server::{Reply, Server};
 use crate::table::groups;
 use crate::{execute, help};
 
-/// Command line, what the original's client is asked for, and the requests that it made.
+/// The recorded cases: the command line, the equivalent call of Pulsar's admin client, and the requests that it made.
 const REQUESTS: &str = include_str!("../tests/requests.tsv");
 
-/// Answers like the server that the original's requests were recorded with.
+/// Records requests and responds like the server against which Pulsar's requests were recorded.
 #[derive(Default)]
 struct Recorder {
     requests: Vec<String>,
@@ -39,10 +39,10 @@ impl Server for Recorder {
     async fn pause(&mut self) {}
 }
 
-/// Ten thousand seconds after 1970.
+/// A fixed time, ten thousand seconds after the Unix epoch.
 const NOW_MS: i64 = 10_000_000;
 
-/// The words of a line, with `"` around those that hold spaces or nothing.
+/// Splits a line into words. Double quotes enclose words that are empty or contain spaces.
 fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     for (at, part) in line.split('"').enumerate() {
@@ -54,7 +54,7 @@ fn words(line: &str) -> Vec<String> {
     words
 }
 
-/// What it asks for, or why it does not.
+/// Returns the requests that a command line sends, or its usage error.
 fn requests(line: &str) -> String {
     let order = match parse(&words(line), NOW_MS) {
         Ok(Wanted::Run(_, order)) => order,
@@ -64,28 +64,29 @@ fn requests(line: &str) -> String {
     let mut server = Recorder::default();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let done = runtime.block_on(execute(&order, &mut server, &mut String::new(), Format::Text));
-    // Nobody cares for the empty answers here.
+    // Errors caused by the recorder's empty responses are irrelevant here.
     match done {
         Err(Failure::Usage(reason)) => format!("! {reason}"),
         _ => server.requests.join(" ; "),
     }
 }
 
-/// Parts of a query that say what holds anyway.
+/// Query parameters that only restate a default and are ignored in the comparison.
 const SAID_ANYWAY: [&str; 5] = ["", "isGlobal=false", "applied=false", "messageTTL=0", "deleteSchema=true"];
 
-/// Method and path, query, body; the order of a query means nothing.
+/// Splits a request into method with path, query parameters (unordered) and body.
 fn parts(request: &str) -> (String, BTreeSet<&str>, Value) {
     let mut parts = request.splitn(3, ' ');
     let (method, url) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let (path, query) = url.split_once('?').unwrap_or((url, ""));
     let body = parts.next().map_or(Value::Null, |body| serde_json::from_str(body).unwrap_or(body.into()));
     let query = query.split('&').filter(|part| !SAID_ANYWAY.contains(part)).collect();
-    // A colon needs no escape where it stands.
+    // A colon need not be escaped in a path.
     (format!("{method} {}", path.replace("%3A", ":")), query, body)
 }
 
-/// Fields that say what holds anyway may be on one side alone: the original says them all.
+/// Compares two bodies. A field with its default value may be missing on one side, because Pulsar's client always sends
+/// all fields.
 fn is_same_body(ours: &Value, original: &Value) -> bool {
     match (ours, original) {
         (Value::Object(ours), Value::Object(original)) => {
@@ -102,7 +103,8 @@ fn is_same_body(ours: &Value, original: &Value) -> bool {
 
 fn is_default(name: &str, value: &Value) -> bool {
     let text = value.to_string();
-    // Of storage, whichever it is; derived from the driver; of classes that there are not.
+    // Ignore settings of other storage types, values derived from the driver, and names of classes that Hulse does not
+    // have.
     let of_others =
         ["Driver", "InBytes", "Threads", "Rounds", "offloadersDirectory", "SessionName", "SslFactoryPlugin"];
     let plain = ["false", "0", "-1", "{}", "[]", "\"None\"", "\"UNDEFINED\"", "\"JKS\""];
@@ -118,7 +120,7 @@ fn verbs_ask_what_the_originals_client_asks() {
         let columns: Vec<&str> = line.split('\t').collect();
         let (command, original) = (columns[0], columns[2]);
         let ours = requests(command);
-        // What it asks at once comes in any order.
+        // Concurrent requests may be recorded in any order.
         let mut left: Vec<_> = original.split(" ; ").map(parts).collect();
         let mut right: Vec<_> = ours.split(" ; ").map(parts).collect();
         left.sort_by(|a, b| a.0.cmp(&b.0));
@@ -132,7 +134,7 @@ fn verbs_ask_what_the_originals_client_asks() {
     assert!(wrong.is_empty(), "{}\n{} differ", wrong.join("\n"), wrong.len());
 }
 
-/// A verb that nobody has compared may ask for anything.
+/// Every verb needs a recorded case, because otherwise its request is unchecked.
 #[test]
 fn every_verb_is_compared() {
     let compared: BTreeSet<Vec<&str>> =
@@ -148,7 +150,7 @@ fn every_verb_is_compared() {
             }
         }
     }
-    // A schema needs a Java machine, and the original's client computes what to offload.
+    // Extracting a schema needs a JVM, and Pulsar's client computes the offload position itself.
     assert_eq!(missing, ["topics offload", "schemas extract"]);
 }
 
@@ -161,26 +163,26 @@ fn mistakes_are_named_with_the_way_out() {
     check("topics skip t --cuont 3", "there is no option `--cuont` of skip: did you mean `--count`?");
     check("topics skip t -s s", "skip needs `-n`");
     check("topics skip t -s", "`-s` needs a value");
-    check("topics skip t -s s -n many", "cannot take `-n many`: expected a whole number");
-    check("topics skip t -s s -n 1 -n 2", "`-n` stands there twice");
+    check("topics skip t -s s -n many", "invalid value in `-n many`: expected a whole number");
+    check("topics skip t -s s -n 1 -n 2", "`-n` is given more than once");
     check("topics stats", "stats needs a topic");
     check("topics stats a b", "stats does not take `b`");
     check(
         "topics stats a//b",
-        "cannot take `a//b`: cannot parse `a//b`: `` must be of letters, digits and `-=:._`, and not empty",
+        "invalid argument `a//b`: cannot parse `a//b`: `` must be of letters, digits and `-=:._`, and not empty",
     );
     check("topics set-deduplication t", "set-deduplication needs `--enable` or `--disable`");
     check("topics set-deduplication t -e -d", "give either `--enable` or `--disable`");
     check("topics expire-messages t -s s", "give --expireTime or --position");
     check(
         "topics reset-cursor non-persistent://a/b/c -s s -m latest",
-        "cannot take `non-persistent://a/b/c`: expected a persistent topic",
+        "invalid argument `non-persistent://a/b/c`: expected a persistent topic",
     );
     check("namespaces unload t/n -d a:1", "--destinationBroker needs --bundle");
     check("namespaces set-backlog-quota t/n -p producer_exception", "--type destination_storage needs --limit");
     check(
         "namespaces set-retention t/n -t 3q -s 1M",
-        "cannot take `-t 3q`: expected a time like 30, 100m, 3h, 2d or 5w",
+        "invalid value in `-t 3q`: expected a time like 30, 100m, 3h, 2d or 5w",
     );
     check("resource-quotas get -n t/n", "give --namespace and --bundle together");
     check("--admin-ulr x topics list t/n", "there is no option `--admin-ulr`: did you mean `--admin-url`?");

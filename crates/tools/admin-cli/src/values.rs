@@ -1,55 +1,55 @@
-//! What options and arguments may be: sizes, times, names, positions.
+//! Parses the values of options and arguments: sizes, durations, names and positions.
 
 use std::fs;
 
 use pulsar_proto::{NamespaceName, TopicName};
 use serde_json::{Map, Value, json};
 
-/// What an option takes. Its value is kept as the JSON that requests carry.
+/// The type of an option's value. Parsed values are stored as the JSON that requests carry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// Nothing: it is `true` when it is there. `--name=false` is understood, too.
+    /// A flag that is `true` when present. `--name=false` is also accepted.
     Flag,
-    /// Nothing: some of its names say yes, the others no.
+    /// A flag with some names that mean `true` and others that mean `false`.
     Either,
     Text,
-    /// 32 bits.
+    /// A 32-bit integer.
     Int,
-    /// The same, above 0.
+    /// A positive 32-bit integer.
     Count,
-    /// 64 bits.
+    /// A 64-bit integer.
     Long,
     Longs,
     Double,
-    /// `10M`, `-1`: as bytes.
+    /// A size such as `10M` or `-1`, converted to bytes.
     Bytes,
-    /// The same, in 32 bits.
+    /// A positive size in bytes that fits in a signed 32-bit integer.
     Bytes32,
-    /// The same, as megabytes.
+    /// A size, converted to megabytes.
     Megabytes,
-    /// `3h`, `-1`: as seconds.
+    /// A duration such as `3h` or `-1`, converted to seconds.
     Seconds,
     Minutes,
     Millis,
-    /// So long ago: as milliseconds since 1970.
+    /// A duration before now, converted to Unix milliseconds.
     Ago,
-    /// `2021-06-28T16:53:08Z`: as milliseconds since 1970.
+    /// A timestamp such as `2021-06-28T16:53:08Z`, converted to Unix milliseconds.
     Date,
-    /// Texts between commas; only these, if any are named.
+    /// A comma-separated list. If choices are given, only these are allowed as items.
     List(&'static str),
-    /// `a=1`; may be repeated.
+    /// `NAME=VALUE` pairs. The option may be repeated.
     Pairs,
-    /// One of these, in any letter case, with `-` or `_`.
+    /// One of these choices, ignoring letter case and the difference between `-` and `_`.
     Choice(&'static str),
-    /// `latest`, `earliest` or `LEDGER:ENTRY`.
+    /// A message id: `latest`, `earliest` or `LEDGER:ENTRY`.
     Message,
-    /// `LEDGER:ENTRY`, in the partition that the topic is.
+    /// `LEDGER:ENTRY`, a position in the partition named by the topic argument.
     Position,
     Topic,
     Persistent,
     Namespace,
     Package,
-    /// The JSON that is in a file.
+    /// The path of a JSON file, whose contents are the value.
     File,
 }
 
@@ -85,12 +85,12 @@ impl Kind {
         }
     }
 
-    /// Whether the next argument belongs to it.
+    /// Returns whether the option consumes the next argument as its value.
     pub(crate) fn takes_value(self) -> bool {
         !matches!(self, Kind::Flag | Kind::Either)
     }
 
-    /// For the help.
+    /// Returns the name of the value as shown in the help.
     pub(crate) fn placeholder(self) -> &'static str {
         match self {
             Kind::Flag | Kind::Either => "",
@@ -111,7 +111,8 @@ impl Kind {
         }
     }
 
-    /// The value, or what was expected instead. `now_ms`: since 1970.
+    /// Parses `text` into a JSON value. The error describes the expected input. `now_ms` is the Unix time in
+    /// milliseconds.
     pub(crate) fn read(self, text: &str, now_ms: i64) -> Result<Value, String> {
         let wrong = |expected: &str| format!("expected {expected}");
         match self {
@@ -209,7 +210,7 @@ pub(crate) fn topic(text: &str) -> Result<TopicName, String> {
     TopicName::parse(text).map_err(|error| error.to_string())
 }
 
-/// `type/tenant/namespace/name[/version]`
+/// Converts a package name to the path `type/tenant/namespace/name[/version]`.
 pub(crate) fn package(text: &str) -> Option<String> {
     let (kind, rest) = text.split_once("://")?;
     let (name, version) = rest.split_once('@').map_or((rest, None), |(name, version)| (name, Some(version)));
@@ -236,7 +237,7 @@ fn read_position(text: &str) -> Option<Value> {
     Some(position(parse_whole(ledger)?, parse_whole(entry)?))
 }
 
-/// `4096`, `100K`, `10M`, `16G`, `2T`, `-1`.
+/// Parses a size such as `4096`, `100K`, `10M`, `16G`, `2T` or `-1`.
 fn bytes(text: &str) -> Result<i64, String> {
     let shift = match text.bytes().last().map(|unit| unit.to_ascii_lowercase()) {
         Some(b'k') => 10,
@@ -250,7 +251,7 @@ fn bytes(text: &str) -> Result<i64, String> {
     size.ok_or_else(|| "expected a size like 4096, 100K, 10M, 16G or 2T".to_owned())
 }
 
-/// `30`, `30s`, `100m`, `3h`, `2d`, `5w`, `1y`, `-1`.
+/// Parses a duration such as `30`, `30s`, `100m`, `3h`, `2d`, `5w`, `1y` or `-1`.
 fn seconds(text: &str) -> Result<i64, String> {
     let unit = match text.bytes().last().map(|unit| unit.to_ascii_lowercase()) {
         Some(b's') => Some(1),
@@ -266,7 +267,7 @@ fn seconds(text: &str) -> Result<i64, String> {
     time.ok_or_else(|| "expected a time like 30, 100m, 3h, 2d or 5w".to_owned())
 }
 
-/// Milliseconds since 1970 of a date with time and offset from Greenwich.
+/// Parses an ISO 8601 date and time with a UTC offset into Unix milliseconds.
 pub(crate) fn date(text: &str) -> Option<i64> {
     let (day, rest) = text.split_once('T')?;
     let (time, offset) = match rest.strip_suffix('Z') {
@@ -293,13 +294,13 @@ pub(crate) fn date(text: &str) -> Option<i64> {
         return None;
     }
     let millis = fraction.bytes().chain(*b"000").take(3).fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0'));
-    // Years begin with March here, so that the odd day is the last of one.
+    // Years start in March here, so that the leap day is the last day of the year.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let days = year * 365 + year / 4 - year / 100 + year / 400 + (month * 153 + 2) / 5 + date - 1 - 719_468;
     Some(((days * 24 + hour) * 60 + minute - offset) * 60_000 + second * 1000 + millis)
 }
 
-/// A number of so many digits, up to `most`.
+/// Parses a number of exactly `digits` digits that is at most `most`.
 fn number(text: &str, digits: usize, most: i64) -> Option<i64> {
     let is_plain = text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|number| is_plain && *number <= most)

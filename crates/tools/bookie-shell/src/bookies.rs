@@ -1,4 +1,4 @@
-//! Which bookies the metadata store knows, and where they are.
+//! Lists the bookies in the metadata store and resolves their addresses.
 
 use std::net::IpAddr;
 
@@ -10,26 +10,26 @@ use metadata::MetadataStore;
 use crate::Failure;
 use crate::failure::metadata as failed;
 
-/// Bookies that take writes.
+/// Lists the writable bookies.
 pub(crate) async fn writable(store: &dyn MetadataStore) -> Result<Vec<BookieId>, Failure> {
     let names = store.children(AVAILABLE_PATH).await.map_err(failed("list", AVAILABLE_PATH))?;
     Ok(names.into_iter().filter(|name| name != LedgersRoot::READ_ONLY).map(BookieId).collect())
 }
 
-/// Bookies that only read.
+/// Lists the read-only bookies.
 pub(crate) async fn read_only(store: &dyn MetadataStore) -> Result<Vec<BookieId>, Failure> {
     let names = store.children(READ_ONLY_PATH).await.map_err(failed("list", READ_ONLY_PATH))?;
     Ok(names.into_iter().map(BookieId).collect())
 }
 
-/// Bookies with a cookie, whether they run or not.
+/// Lists all bookies that have a cookie, whether or not they are running.
 pub(crate) async fn all(store: &dyn MetadataStore) -> Result<Vec<BookieId>, Failure> {
     let path = LedgersRoot::default().cookies();
     let names = store.children(&path).await.map_err(failed("list", &path))?;
     Ok(names.into_iter().map(BookieId).collect())
 }
 
-/// The value of the node under which the bookie is registered; `None` if it does not run.
+/// Returns the value of the bookie's registration node, or `None` if the bookie is not running.
 pub(crate) async fn registered(store: &dyn MetadataStore, bookie: &BookieId) -> Result<Option<bytes::Bytes>, Failure> {
     let root = LedgersRoot::default();
     for path in [root.writable_bookie(bookie), root.read_only_bookie(bookie)] {
@@ -40,7 +40,7 @@ pub(crate) async fn registered(store: &dyn MetadataStore, bookie: &BookieId) -> 
     Ok(None)
 }
 
-/// One line about a bookie, with the address that its host name stands for.
+/// Formats a bookie's id and address as one line, resolving its host name to an IP address.
 pub(crate) async fn shown(store: &dyn MetadataStore, bookie: &BookieId) -> Result<String, Failure> {
     let (host, port) = match resolve(store, &LedgersRoot::default(), bookie).await {
         Ok(address) => address,
@@ -51,7 +51,7 @@ pub(crate) async fn shown(store: &dyn MetadataStore, bookie: &BookieId) -> Resul
     };
     let ip = match host.parse::<IpAddr>() {
         Ok(ip) => Some(ip),
-        // A name that nobody knows any more is worth showing nevertheless.
+        // A host name that no longer resolves is still shown.
         Err(_) => tokio::net::lookup_host((host.as_str(), port))
             .await
             .ok()

@@ -1,4 +1,4 @@
-//! A ledger client that reaches the bookies of a cluster, put together for one command.
+//! Builds the ledger client that a single command uses to reach the cluster's bookies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use tokio::runtime::Handle;
 
 use crate::{Failure, Settings};
 
-/// Entries that are under way when one command writes many.
+/// The maximum number of adds in flight when a command writes many entries.
 const WINDOW: usize = 64;
 
-/// The connections to one bookie, found by its id.
+/// Resolves a bookie's id and returns a client for that bookie.
 pub(crate) async fn bookie(
     store: &dyn MetadataStore,
     settings: &Settings,
@@ -27,7 +27,7 @@ pub(crate) async fn bookie(
     Ok(RemoteBookie::new(&format!("{host}:{port}"), config(settings)?, &Handle::current()))
 }
 
-/// How bookies are talked to.
+/// Returns the protocol, TLS and timeout settings for connections to bookies.
 pub(crate) fn config(settings: &Settings) -> Result<RemoteConfig, Failure> {
     let tls = settings.tls.as_ref().map(RemoteTlsFiles::open).transpose()?;
     Ok(RemoteConfig {
@@ -39,8 +39,8 @@ pub(crate) fn config(settings: &Settings) -> Result<RemoteConfig, Failure> {
     })
 }
 
-/// A client of ledgers on these bookies. Those that do not run and have a mere name for an id are left out: an operation that
-/// needs one says so.
+/// Creates a ledger client over the given bookies. A bookie that is not registered and whose id is not an address is
+/// skipped; an operation that needs it fails with an error.
 pub(crate) async fn over(
     store: &Arc<dyn MetadataStore>,
     settings: &Settings,
@@ -55,11 +55,11 @@ pub(crate) async fn over(
             Err(error) => return Err(error),
         }
     }
-    // The numbers drawn tell the creator of a ledger apart from another one, who draws others.
+    // The random numbers distinguish this ledger creator from others, so the generator needs a unique seed.
     Ok(Ledgers::new(store.clone(), reached, config, StdRng::from_os_rng()))
 }
 
-/// A client for a ledger that exists, with the password that its metadata holds.
+/// Creates a client for an existing ledger, using the password from its metadata.
 pub(crate) async fn of(
     store: &Arc<dyn MetadataStore>,
     settings: &Settings,
@@ -80,15 +80,16 @@ pub(crate) async fn of(
     over(store, settings, &bookies, config).await
 }
 
-/// The settings of a ledger that a command creates: anybody may read it.
+/// Returns the settings for a ledger that a command creates. It has no password.
 pub(crate) fn new_ledger(quorums: Quorums, digest: DigestType) -> LedgersConfig {
     LedgersConfig { quorums, digest, ..LedgersConfig::default() }
 }
 
-/// Writes `count` entries, the same bytes or others each, and closes the ledger behind them.
+/// Writes `count` entries with the payloads from `payload_of`, and closes the ledger.
 ///
 /// # Errors
-/// [`Failure::Write`]: bookies failed, and there are no others. The ledger is closed behind what was confirmed.
+/// [`Failure::Write`] if bookies failed and could not be replaced. The ledger is then closed at the last confirmed
+/// entry.
 pub(crate) async fn write(
     mut written: OpenLedger<'_>,
     count: usize,
@@ -98,12 +99,12 @@ pub(crate) async fn write(
     let ledger = written.ledger();
     let mut reports = tokio::time::interval(Duration::from_secs(1));
     for entry in 0..count {
-        // An add before it failed: closing tells why.
+        // An earlier add has failed; `close` reports the reason.
         if written.add(payload_of(entry)).is_err() {
             break;
         }
         while written.pending() >= WINDOW {
-            // Both may be dropped half-way: nothing is taken out of either before it completes.
+            // Both branches are cancellation safe: neither consumes anything before it completes.
             tokio::select! {
                 () = written.progress() => {}
                 _ = reports.tick() => match written.last_confirmed().next().0 {

@@ -1,6 +1,7 @@
-//! Command lines as the original's shell takes them: `[-conf FILE] COMMAND [options] [arguments]`.
+//! Parses command lines in the syntax of BookKeeper's shell: `[-conf FILE] COMMAND [options] [arguments]`.
 //!
-//! An option may be written with one dash or two, by its short or its long name, and its value follows or is joined by `=`.
+//! An option may have one or two dashes and use its short or long name. Its value is the next word or is joined with
+//! `=`.
 
 use std::path::PathBuf;
 
@@ -8,7 +9,7 @@ use crate::Failure;
 use crate::formats::{EntryFormat, Formats, LedgerFormat};
 use crate::table::{Act, COMMANDS, Command, Opt, Takes};
 
-/// One call of the shell, checked against the table of commands.
+/// A parsed command line that has been validated against the command table.
 #[derive(Debug)]
 pub struct Invocation {
     /// The configuration file named by `-conf`.
@@ -23,23 +24,20 @@ pub struct Invocation {
 /// The options and arguments of one command.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Given {
-    /// Long names with their values; the last one of a name counts.
+    /// The options by long name, with their values. If an option is repeated, the last value wins.
     options: Vec<(&'static str, Option<String>)>,
     pub(crate) arguments: Vec<String>,
 }
 
 const COMMON: [Opt; 4] = [
     Opt { short: "", long: "conf", takes: Takes::Value, about: "Configuration file of a bookie" },
-    Opt { short: "", long: "set", takes: Takes::Value, about: "KEY=VALUE, counts before the file" },
+    Opt { short: "", long: "set", takes: Takes::Value, about: "KEY=VALUE; overrides the configuration file" },
     Opt { short: "", long: "ledgeridformat", takes: Takes::Value, about: "long, hex or uuid" },
     Opt { short: "", long: "entryformat", takes: Takes::Value, about: "string or hex" },
 ];
 
 impl Invocation {
-    /// Takes what follows `hulse shell`.
-    ///
-    /// # Errors
-    /// [`Failure::Usage`]: an unknown command or option, or an option without its value.
+    /// Parses the arguments after `hulse shell`.
     pub fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Invocation, Failure> {
         let arguments: Vec<String> = arguments.into_iter().collect();
         let (mut conf, mut sets, mut formats) = (None, Vec::new(), Formats::default());
@@ -72,7 +70,8 @@ impl Invocation {
 }
 
 impl Invocation {
-    /// Whether it needs to know the id of the bookie whose configuration is given ([`Settings::bookie_id`](crate::Settings::bookie_id)).
+    /// Returns whether the command needs the id of the configured bookie
+    /// ([`Settings::bookie_id`](crate::Settings::bookie_id)).
     pub fn is_about_this_bookie(&self) -> bool {
         matches!(self.command.act, Act::BookieSanity | Act::DecommissionBookie)
     }
@@ -87,7 +86,7 @@ impl Given {
     fn parse(command: &'static Command, mut rest: &[String]) -> Result<Given, Failure> {
         let mut given = Given::default();
         if let Act::Refused(_) = command.act {
-            // Its options are the original's business.
+            // The options of an unsupported command are not parsed.
             return Ok(given);
         }
         while let [first, after @ ..] = rest {
@@ -109,7 +108,7 @@ impl Given {
         }
     }
 
-    /// Whether the option was given. `long` stands in the command's table.
+    /// Returns whether the option was given. `long` is its long name in the command table.
     pub(crate) fn has(&self, long: &str) -> bool {
         self.options.iter().any(|(name, _)| *name == long)
     }
@@ -118,27 +117,31 @@ impl Given {
         self.options.iter().rev().find(|(name, _)| *name == long).and_then(|(_, value)| value.as_deref())
     }
 
+    /// Returns the value of a required option.
+    ///
     /// # Errors
-    /// [`Failure::Usage`]: it was not given.
+    /// [`Failure::Usage`] if the option is missing.
     pub(crate) fn needed(&self, long: &str) -> Result<&str, Failure> {
         self.value(long).ok_or_else(|| Failure::Usage(format!("option `-{long}` must be given")))
     }
 
+    /// Parses the value of a numeric option, if it was given.
+    ///
     /// # Errors
-    /// [`Failure::Usage`]: it is not a whole number in the range of `T`.
+    /// [`Failure::Usage`] if the value is not an integer in the range of `T`.
     pub(crate) fn number<T: std::str::FromStr>(&self, long: &str) -> Result<Option<T>, Failure> {
         let Some(text) = self.value(long) else { return Ok(None) };
-        let wrong = |_| Failure::Usage(format!("cannot take `-{long} {text}`: expected a whole number"));
+        let wrong = |_| Failure::Usage(format!("invalid value in `-{long} {text}`: expected a whole number"));
         text.trim().parse().map(Some).map_err(wrong)
     }
 }
 
-/// The first of `rest`, which begins with a dash: the option's long name, its value, and what follows.
+/// Parses the option at the start of `rest`. Returns its long name, its value and the remaining words.
 fn take_option<'a>(
     known: &'static [Opt],
     rest: &'a [String],
 ) -> Result<(&'static str, Option<String>, &'a [String]), Failure> {
-    let (text, after) = rest.split_first().expect("the caller looked at the first");
+    let (text, after) = rest.split_first().expect("the caller checked that `rest` is not empty");
     let (name, joined) = match text.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),
         None => (&text[..], None),
@@ -149,7 +152,7 @@ fn take_option<'a>(
         (Takes::Nothing, Some(_)) => Err(Failure::Usage(format!("option `{name}` takes no value"))),
         (Takes::Value, Some(value)) => Ok((option.long, Some(value), after)),
         (Takes::Value, None) => match after.split_first() {
-            // A negative number is a value, another option is not.
+            // A negative number is accepted as a value, but another option is not.
             Some((value, after)) if find_option(known, value).is_none() => {
                 Ok((option.long, Some(value.clone()), after))
             }
@@ -201,7 +204,7 @@ mod tests {
             ("listledgers -m=1", "option `-m` takes no value"),
             ("listledgers 5", "`listledgers` takes no arguments"),
             ("cookie_get", "`cookie_get` needs <bookie-id>"),
-            ("-ledgeridformat oct help", "cannot take `-ledgeridformat oct`: expected long, hex or uuid"),
+            ("-ledgeridformat oct help", "invalid value in `-ledgeridformat oct`: expected long, hex or uuid"),
         ] {
             assert_eq!(parse(line).map(|_| ()).unwrap_err(), message, "{line}");
         }

@@ -1,8 +1,10 @@
+//! The shell's output and confirmation prompts.
+
 use std::io::{self, BufRead, Write};
 
 use crate::Failure;
 
-/// Where the shell prints, and whom it asks.
+/// The streams to which the shell prints and from which it reads confirmations.
 pub struct Console<'a> {
     pub out: &'a mut dyn Write,
     pub input: &'a mut dyn BufRead,
@@ -14,7 +16,7 @@ impl Console<'_> {
         writeln!(self.out, "{}", line.as_ref()).map_err(|source| Failure::Console { source })
     }
 
-    /// Asks until the answer is yes or no. The end of the input is a no: nobody is there to agree.
+    /// Repeats the question until the answer is yes or no. The end of the input counts as no.
     pub(crate) fn confirm(&mut self, question: &str) -> Result<bool, Failure> {
         loop {
             let answer = self.ask(question).map_err(|source| Failure::Console { source })?;

@@ -1,3 +1,5 @@
+//! The shell's error type and exit codes.
+
 use std::io;
 use std::path::PathBuf;
 
@@ -10,20 +12,20 @@ use metadata::{ConnectError, MetadataError};
 
 use crate::BadSetting;
 
-/// Why a command did not do, or did not find, what it was asked for.
+/// The reason why a shell command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The command line makes no sense; the text says what would.
+    /// The command line is invalid. The text describes the expected usage.
     #[error("{0}")]
     Usage(String),
     #[error(transparent)]
     Setting(#[from] BadSetting),
-    /// The answer is no, for the reason given.
+    /// The command was rejected or its check failed, for the given reason.
     #[error("{0}")]
     Refused(String),
     #[error("cannot {doing} `{path}`")]
     Metadata { doing: &'static str, path: String, source: MetadataError },
-    #[error("cannot understand `{path}`: {reason}")]
+    #[error("cannot parse `{path}`: {reason}")]
     BadNode { path: String, reason: String },
     #[error(transparent)]
     UnderReplication(#[from] NodeError),
@@ -41,7 +43,7 @@ pub enum Failure {
     Resolve(#[from] ResolveError),
     #[error(transparent)]
     Tls(#[from] TlsError),
-    #[error("bookie {bookie} did not do it")]
+    #[error("request to bookie {bookie} failed")]
     Bookie { bookie: BookieId, source: BookieError },
     #[error("writing ledger {ledger} failed")]
     Write { ledger: LedgerId, source: AddError },
@@ -56,7 +58,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// What the process exits with: 255 for a wrong command line, as the original (-1), else 1.
+    /// Returns the process exit code: 255 for an invalid command line (-1 in BookKeeper's shell), otherwise 1.
     pub fn exit_code(&self) -> u8 {
         match self {
             Failure::Usage(_) => 255,
@@ -82,12 +84,12 @@ impl Failure {
     }
 }
 
-/// For [`Result::map_err`]: says what was tried on which node.
+/// Returns a function for [`Result::map_err`] that adds the operation and the metadata path to the error.
 pub(crate) fn metadata(doing: &'static str, path: &str) -> impl FnOnce(MetadataError) -> Failure {
     move |source| Failure::Metadata { doing, path: path.to_owned(), source }
 }
 
-/// For [`Result::map_err`]: says what was tried on which file.
+/// Returns a function for [`Result::map_err`] that adds the operation and the file path to the error.
 pub(crate) fn file(doing: &'static str, path: &str) -> impl FnOnce(io::Error) -> Failure {
     move |source| Failure::File { doing, path: path.into(), source }
 }

@@ -1,4 +1,4 @@
-//! How ledger ids are read and printed, and how the bytes of an entry are.
+//! The text formats of ledger ids and entry payloads.
 
 use bookkeeper_proto::LedgerId;
 
@@ -32,7 +32,7 @@ impl LedgerFormat {
             "long" => Ok(LedgerFormat::Long),
             "hex" => Ok(LedgerFormat::Hex),
             "uuid" => Ok(LedgerFormat::Uuid),
-            _ => Err(Failure::Usage(format!("cannot take `-ledgeridformat {name}`: expected long, hex or uuid"))),
+            _ => Err(Failure::Usage(format!("invalid value in `-ledgeridformat {name}`: expected long, hex or uuid"))),
         }
     }
 
@@ -47,8 +47,10 @@ impl LedgerFormat {
         }
     }
 
+    /// Parses a ledger id.
+    ///
     /// # Errors
-    /// [`Failure::Usage`]: no ledger id of this format; ids are never negative.
+    /// [`Failure::Usage`] if `text` is not an id in this format or is negative.
     pub(crate) fn read(self, text: &str) -> Result<LedgerId, Failure> {
         let text = text.trim();
         let id = match self {
@@ -63,7 +65,7 @@ impl LedgerFormat {
             LedgerFormat::Hex => "hexadecimal digits",
             LedgerFormat::Uuid => "a UUID whose upper half is zero",
         };
-        let wrong = || Failure::Usage(format!("cannot take ledger id `{text}`: expected {expected}"));
+        let wrong = || Failure::Usage(format!("invalid ledger id `{text}`: expected {expected}"));
         id.filter(|id| *id >= 0).map(LedgerId).ok_or_else(wrong)
     }
 }
@@ -73,7 +75,7 @@ impl EntryFormat {
         match name {
             "string" => Ok(EntryFormat::Text),
             "hex" => Ok(EntryFormat::Hex),
-            _ => Err(Failure::Usage(format!("cannot take `-entryformat {name}`: expected string or hex"))),
+            _ => Err(Failure::Usage(format!("invalid value in `-entryformat {name}`: expected string or hex"))),
         }
     }
 
@@ -85,7 +87,7 @@ impl EntryFormat {
     }
 }
 
-/// Offset, sixteen bytes in hexadecimal, and those of them that can be printed.
+/// Formats one line of a hex dump: the offset, sixteen bytes in hexadecimal, and their printable characters.
 fn hex_line((bytes, line): (&[u8], usize)) -> String {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02X} ")).collect();
     let printable = |byte: &u8| if (32..127).contains(byte) { char::from(*byte) } else { '.' };

@@ -1,11 +1,15 @@
-//! `hulse shell`: what an operator asks about bookies and ledgers, with the commands of the original's `bookkeeper shell`.
+//! `hulse shell`: operator commands for bookies and ledgers, compatible with `bookkeeper shell`.
 //!
-//! Lives here: the table of commands and their options ([`Invocation`] reads a command line against it), what the shell needs
-//! of a bookie's configuration ([`Settings`]), and one module of `commands` for each group of them, which prints the
-//! original's lines.
-//! Must never know: topics and cursors; how a bookie keeps its log, but through the reading door of the room `bookie`.
-//! Read first: `table.rs`, then [`run`].
-//! Tests: `tests/` (command lines against a metadata store in memory, as tables of what is printed).
+//! This crate contains the table of commands and options, the command-line parser ([`Invocation`]), the part of a
+//! bookie's configuration that the commands need ([`Settings`]), and one module in `commands` for each group of
+//! commands. The commands print the same lines as BookKeeper's shell. The crate must not depend on topics or cursors,
+//! and it reads a bookie's files only through `bookie::inspect`.
+//!
+//! Read first: `table.rs`, then [`run`]. The tests in `tests/` run command lines against an in-memory metadata store,
+//! bookie directories and real bookies, and compare the output.
+//!
+//! - To add a command or change its options, start in `table.rs`.
+//! - To change what a command does or prints, start in its module under `commands`.
 
 mod bookies;
 mod client;

@@ -1,32 +1,34 @@
+//! Extracts the shell's settings from a bookie's configuration.
+
 use std::path::PathBuf;
 use std::time::Duration;
 
 use ledger::remote::RemoteTlsFiles;
 use metadata::{AddressError, ConnectOptions, ServiceUri};
 
-/// What the shell needs of a bookie's configuration.
+/// The part of a bookie's configuration that the shell needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
-    /// `metadataServiceUri`; where that is not given, what `zkServers`, `zkLedgersRootPath` and `ledgerManagerFactoryClass`
-    /// make. `None`: neither is given.
+    /// The metadata service from `metadataServiceUri`, or else from `zkServers`, `zkLedgersRootPath` and
+    /// `ledgerManagerFactoryClass`. `None` if neither is set.
     pub metadata: Option<ServiceUri>,
-    /// `metadataStoreConfigPath` and `zkEnableSecurity`.
+    /// The metadata connection options from `metadataStoreConfigPath` and `zkEnableSecurity`.
     pub connecting: ConnectOptions,
     pub journal_directories: Vec<PathBuf>,
     pub ledger_directories: Vec<PathBuf>,
-    /// The `bookieId` of the bookie whose configuration this is, or its advertised address and port.
+    /// The configured bookie's `bookieId`, or else its advertised address and port.
     pub bookie_id: Option<String>,
-    /// `addEntryTimeoutSec`
+    /// The timeout of an add (`addEntryTimeoutSec`).
     pub add_timeout: Duration,
-    /// `readEntryTimeoutSec`
+    /// The timeout of a read (`readEntryTimeoutSec`).
     pub read_timeout: Duration,
-    /// Bookies are reached with TLS if `tlsProviderFactoryClass` is set; the files are `clientTrustStore` and, for bookies that
-    /// ask for a certificate, `tlsCertificatePath` and `clientKeyStore`, all of them PEM. Where the bookie's own configuration has
-    /// none for clients, its `tlsTrustStore` and `tlsKeyStore` count.
+    /// The PEM files for TLS connections to bookies, present if `tlsProviderFactoryClass` is set. The trusted
+    /// certificates come from `clientTrustStore`, and the client identity for mTLS from `tlsCertificatePath` and
+    /// `clientKeyStore`. If the client keys are not set, `tlsTrustStore` and `tlsKeyStore` are used instead.
     pub tls: Option<RemoteTlsFiles>,
 }
 
-/// A value that a key cannot have.
+/// An invalid value in the configuration.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BadSetting {
     #[error("{key}={value} is not allowed: expected {expected}")]
@@ -36,7 +38,7 @@ pub enum BadSetting {
 }
 
 impl Settings {
-    /// `value_of` looks a key up; keys without a value take the original's defaults.
+    /// Builds the settings, looking up each key with `value_of`. Keys without a value take BookKeeper's defaults.
     pub fn parse(value_of: impl Fn(&str) -> Option<String>) -> Result<Settings, BadSetting> {
         let text = |key: &str| value_of(key).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
         let folders = |key: &str, older_key: &str, default: &str| -> Vec<PathBuf> {

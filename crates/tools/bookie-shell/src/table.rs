@@ -1,19 +1,20 @@
-//! Every command of the original's shell: its options, and what becomes of it here.
+//! The table of all commands of BookKeeper's shell, with their options and their implementation or the reason why they
+//! are unsupported.
 
-/// One command.
+/// The definition of one shell command.
 #[derive(Debug)]
 pub(crate) struct Command {
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
     pub(crate) options: &'static [Opt],
-    /// `""`: takes none. `<x>`: needs them. `[x]`: may have them.
+    /// The positional arguments as shown in the help: `""` for none, `<x>` for required, `[x]` for optional.
     pub(crate) arguments: &'static str,
     pub(crate) act: Act,
 }
 
 #[derive(Debug)]
 pub(crate) struct Opt {
-    /// `""`: there is only the long name.
+    /// The short name, or `""` if there is only a long name.
     pub(crate) short: &'static str,
     pub(crate) long: &'static str,
     pub(crate) takes: Takes,
@@ -63,12 +64,12 @@ pub(crate) enum Act {
     ListFiles,
     LedgerIndex,
     LocalConsistencyCheck,
-    /// Not done, and why.
+    /// The command is not supported, for the given reason.
     Refused(&'static str),
 }
 
 impl Act {
-    /// Whether it looks for ledgers where the usual layout has them.
+    /// Returns whether the command computes ledger paths and therefore requires the hierarchical layout.
     pub(crate) fn knows_paths_of_ledgers(self) -> bool {
         matches!(
             self,
@@ -101,9 +102,9 @@ const fn for_bookie(name: &'static str, about: &'static str, options: &'static [
     Command { name, about, options, arguments: "<bookie-id>", act }
 }
 
-/// About the original's files, which a bookie of ours does not have.
+/// Defines an unsupported command that works on the files of a Java bookie, which a Hulse bookie does not have.
 const fn other_disk(name: &'static str, about: &'static str) -> Command {
-    let why = "this command reads or converts the files of a Java bookie; use the original's own shell for those";
+    let why = "this command reads or converts the files of a Java bookie; use BookKeeper's own shell for those";
     Command { name, about, options: &[], arguments: "[...]", act: Act::Refused(why) }
 }
 
@@ -117,7 +118,7 @@ pub(crate) const COMMANDS: &[Command] = &[
         &[
             flag("m", "meta", "Print metadata"),
             value("", "bookieid", "Only ledgers with entries on this bookie"),
-            value("l", "ledgerIdFormatter", "long, hex or uuid; counts before -ledgeridformat"),
+            value("l", "ledgerIdFormatter", "long, hex or uuid; overrides -ledgeridformat"),
         ],
         Act::ListLedgers,
     ),
@@ -128,21 +129,21 @@ pub(crate) const COMMANDS: &[Command] = &[
             LEDGER,
             value("", "dumptofile", "Write the metadata's bytes to this file"),
             value("", "restorefromfile", "Create the ledger's metadata from this file"),
-            flag("", "update", "With -restorefromfile: replace metadata that is there"),
+            flag("", "update", "With -restorefromfile: replace existing metadata"),
         ],
         Act::LedgerMetadata,
     ),
-    command("deleteledger", "Delete a ledger", &[LEDGER, flag("f", "force", "Do not ask")], Act::DeleteLedger),
+    command("deleteledger", "Delete a ledger", &[LEDGER, flag("f", "force", "Do not ask for confirmation")], Act::DeleteLedger),
     command(
         "readledger",
         "Print entries of a ledger",
         &[
             LEDGER,
             value("fe", "firstentryid", "First entry (default 0)"),
-            value("le", "lastentryid", "Last entry (default: the last that is confirmed)"),
-            value("b", "bookie", "Read from this bookie alone, confirmed or not"),
-            flag("m", "msg", "Print what the entries hold"),
-            flag("r", "force-recovery", "Close the ledger first: whoever writes it cannot go on"),
+            value("le", "lastentryid", "Last entry (default: the last add confirmed)"),
+            value("b", "bookie", "Read from this bookie only, including unconfirmed entries"),
+            flag("m", "msg", "Print the entries' payloads"),
+            flag("r", "force-recovery", "Recover and close the ledger first, which fences its writer"),
         ],
         Act::ReadLedger,
     ),
@@ -150,31 +151,31 @@ pub(crate) const COMMANDS: &[Command] = &[
         "simpletest",
         "Write a ledger, read it back and delete it; a bookie that fails is not replaced",
         &[
-            value("e", "ensemble", "Bookies (default 3)"),
-            value("w", "writeQuorum", "Bookies that get each entry (default 2)"),
-            value("a", "ackQuorum", "Bookies that must have an entry (default 2)"),
-            value("n", "numEntries", "Entries of 100 bytes (default 1000)"),
+            value("e", "ensemble", "Ensemble size (default 3)"),
+            value("w", "writeQuorum", "Write quorum size (default 2)"),
+            value("a", "ackQuorum", "Ack quorum size (default 2)"),
+            value("n", "numEntries", "Number of 100-byte entries (default 1000)"),
         ],
         Act::SimpleTest,
     ),
     command(
         "bookiesanity",
-        "Write a ledger on the bookie of the configuration file, read it back and delete it",
+        "Write a ledger on the configured bookie, read it back and delete it",
         &[
-            value("e", "entries", "Entries (default 10)"),
-            value("t", "timeout", "Seconds that each request may take (default 1)"),
+            value("e", "entries", "Number of entries (default 10)"),
+            value("t", "timeout", "Timeout of each request in seconds (default 1)"),
         ],
         Act::BookieSanity,
     ),
     command("bookieinfo", "Print free and total disk space of all bookies", &[], Act::BookieInfo),
     command(
         "listbookies",
-        "List the bookies that take writes, that only read, and that are known by their cookie",
+        "List the writable bookies, the read-only bookies, and all bookies that have a cookie",
         &[
-            flag("rw", "readwrite", "Bookies that take writes"),
-            flag("ro", "readonly", "Bookies that only read"),
-            flag("a", "all", "All bookies with a cookie, running or not"),
-            flag("h", "hostnames", "Accepted; host names are always printed"),
+            flag("rw", "readwrite", "List writable bookies"),
+            flag("ro", "readonly", "List read-only bookies"),
+            flag("a", "all", "List all bookies with a cookie, running or not"),
+            flag("h", "hostnames", "Ignored; host names are always printed"),
         ],
         Act::ListBookies,
     ),
@@ -186,7 +187,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     command(
         "clusterinfo",
-        "Count the cluster's bookies and say whether ledgers are under-replicated",
+        "Count the cluster's bookies and report whether ledgers are under-replicated",
         &[],
         Act::ClusterInfo,
     ),
@@ -194,17 +195,17 @@ pub(crate) const COMMANDS: &[Command] = &[
     command("initnewcluster", "Write the metadata of a new cluster", &[], Act::InitNewCluster),
     command(
         "metaformat",
-        "Delete the metadata of all ledgers and bookies, and begin a new cluster",
-        &[flag("n", "nonInteractive", "Do not ask"), flag("f", "force", "With -n: delete what is there")],
+        "Delete the metadata of all ledgers and bookies, and initialize a new cluster",
+        &[flag("n", "nonInteractive", "Do not ask for confirmation"), flag("f", "force", "With -n: delete existing metadata")],
         Act::MetaFormat,
     ),
     command(
         "nukeexistingcluster",
-        "Delete all metadata of a cluster without bookies",
+        "Delete all metadata of a cluster that has no running bookies",
         &[
-            value("p", "zkledgersrootpath", "Ledgers root, as a check that this is the cluster that is meant"),
-            value("i", "instanceid", "Instance id, as a check"),
-            flag("f", "force", "Instead of -i: do not check"),
+            value("p", "zkledgersrootpath", "Ledgers root, to confirm that this is the intended cluster"),
+            value("i", "instanceid", "Instance id, to confirm that this is the intended cluster"),
+            flag("f", "force", "Skip the instance id check (instead of -i)"),
         ],
         Act::NukeExistingCluster,
     ),
@@ -214,72 +215,72 @@ pub(crate) const COMMANDS: &[Command] = &[
     for_bookie("cookie_delete", "Delete a bookie's cookie", &[], Act::CookieDelete),
     for_bookie(
         "cookie_generate",
-        "Write the cookie that a bookie should have into a file",
+        "Generate a bookie's cookie and write it to a file",
         &[
-            value("j", "journal-dirs", "Journal folders, separated by commas"),
-            value("l", "ledger-dirs", "Ledger folders, separated by commas"),
-            value("ix", "index-dirs", "Index folders, where they are not the ledger folders"),
-            value("i", "instance-id", "Instance id of the cluster; that of the metadata store if not given"),
+            value("j", "journal-dirs", "Journal directories, separated by commas"),
+            value("l", "ledger-dirs", "Ledger directories, separated by commas"),
+            value("ix", "index-dirs", "Index directories, if they differ from the ledger directories"),
+            value("i", "instance-id", "Instance id of the cluster (default: read from the metadata store)"),
             value("o", "output-file", "The file to write"),
         ],
         Act::CookieGenerate,
     ),
     command(
         "listunderreplicated",
-        "List ledgers that lack replicas",
+        "List under-replicated ledgers",
         &[
-            value("mr", "missingreplica", "Only those that lack one on this bookie"),
-            value("emr", "excludingmissingreplica", "Not those that lack one on this bookie"),
+            value("mr", "missingreplica", "Only ledgers with a missing replica on this bookie"),
+            value("emr", "excludingmissingreplica", "Exclude ledgers with a missing replica on this bookie"),
             flag("pmr", "printmissingreplica", "Print the bookies on which replicas are missing"),
-            flag("prw", "printreplicationworkerid", "Print who is copying the ledger"),
-            flag("c", "onlydisplayledgercount", "Print only how many there are"),
+            flag("prw", "printreplicationworkerid", "Print the replication worker that is repairing the ledger"),
+            flag("c", "onlydisplayledgercount", "Print only the number of ledgers"),
         ],
         Act::ListUnderReplicated,
     ),
-    command("queryautorecoverystatus", "List ledgers that are being copied", &[], Act::AutoRecoveryStatus),
+    command("queryautorecoverystatus", "List ledgers that are being re-replicated", &[], Act::AutoRecoveryStatus),
     command(
         "autorecovery",
-        "Say whether auto-recovery may work in the cluster, or switch it",
-        &[flag("e", "enable", "Let it work"), flag("d", "disable", "Stop it")],
+        "Enable or disable auto-recovery in the cluster, or print its state",
+        &[flag("e", "enable", "Enable auto-recovery"), flag("d", "disable", "Disable auto-recovery")],
         Act::AutoRecovery,
     ),
     command(
         "lostbookierecoverydelay",
-        "Print or set how many seconds a bookie may be gone before its ledgers are copied",
-        &[flag("g", "get", "Print it"), value("s", "set", "Set it, in seconds")],
+        "Print or set how many seconds a bookie may be down before its ledgers are re-replicated",
+        &[flag("g", "get", "Print the delay"), value("s", "set", "Set the delay, in seconds")],
         Act::LostBookieRecoveryDelay,
     ),
     command("whoisauditor", "Print which process is the auditor", &[], Act::WhoIsAuditor),
     Command {
         name: "readlog",
-        about: "Print the entries in a segment of a bookie that does not run",
+        about: "Print the entries in a segment of a stopped bookie",
         options: &[
-            flag("m", "msg", "Print what the entries hold"),
-            value("l", "ledgerid", "Only those of this ledger"),
-            value("e", "entryid", "Only those with this id"),
-            value("sp", "startpos", "Only those that reach behind this offset"),
-            value("ep", "endpos", "Only those that begin up to this offset"),
+            flag("m", "msg", "Print the entries' payloads"),
+            value("l", "ledgerid", "Only entries of this ledger"),
+            value("e", "entryid", "Only entries with this id"),
+            value("sp", "startpos", "Only entries that end after this offset"),
+            value("ep", "endpos", "Only entries that start at or before this offset"),
         ],
         arguments: "<number or file name of the segment>",
         act: Act::ReadLog,
     },
     Command {
         name: "readlogmetadata",
-        about: "Print how much of a segment belongs to which ledger; the bookie must not run",
+        about: "Print how many bytes of a segment belong to each ledger; the bookie must be stopped",
         options: &[],
         arguments: "<number or file name of the segment>",
         act: Act::ReadLogMetadata,
     },
     command(
         "activeledgers",
-        "Print the ledgers in a segment that still exist; the bookie must not run",
+        "Print the ledgers in a segment that still exist; the bookie must be stopped",
         &[value("l", "logId", "Number of the segment")],
         Act::ActiveLedgers,
     ),
-    command("lastmark", "Print where the log of a bookie ends that does not run", &[], Act::LastMark),
+    command("lastmark", "Print the end position of a stopped bookie's log", &[], Act::LastMark),
     command(
         "listfilesondisc",
-        "List the segments of a bookie that does not run",
+        "List the segments of a stopped bookie",
         &[
             flag("txn", "journal", "Journal files: the log's segments"),
             flag("log", "entrylog", "Entry logs: the sorted segments that compaction has written"),
@@ -289,33 +290,33 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     Command {
         name: "ledger",
-        about: "Print where the entries of a ledger lie; the bookie must not run",
-        options: &[flag("m", "meta", "Print what is known about the ledger instead")],
+        about: "Print the location of each entry of a ledger; the bookie must be stopped",
+        options: &[flag("m", "meta", "Print the ledger's entry count and state instead")],
         arguments: "<ledger-id>",
         act: Act::LedgerIndex,
     },
     command(
         "localconsistencycheck",
-        "Check every record of a bookie that does not run against its checksum",
+        "Verify the checksum of every record of a stopped bookie",
         &[],
         Act::LocalConsistencyCheck,
     ),
     Command {
         name: "recover",
-        about: "Copy the entries of lost bookies to others, from here",
+        about: "Re-replicate the entries of lost bookies to other bookies, from this process",
         options: &[
             flag("q", "query", "Only list the ledgers"),
             flag("dr", "dryrun", "Only list the ledgers"),
-            flag("f", "force", "Do not ask"),
+            flag("f", "force", "Do not ask for confirmation"),
             value("l", "ledger", "Only this ledger"),
             flag(
                 "sk",
                 "skipOpenLedgers",
-                "Leave ledgers alone that are not closed; others are closed, which ends their writers",
+                "Skip ledgers that are not closed; by default they are closed, which fences their writers",
             ),
-            flag("sku", "skipUnrecoverableLedgers", "Go on with the next ledger behind one that fails"),
+            flag("sku", "skipUnrecoverableLedgers", "Continue with the next ledger if one cannot be recovered"),
             flag("d", "deleteCookie", "Delete the bookies' cookies afterwards"),
-            value("rate", "replicationRate", "Bytes a second"),
+            value("rate", "replicationRate", "Rate limit in bytes per second"),
         ],
         arguments: "<bookie-id[,bookie-id...]>",
         act: Act::Recover,
@@ -323,23 +324,23 @@ pub(crate) const COMMANDS: &[Command] = &[
     command(
         "decommissionbookie",
         "Wait until no ledger needs a stopped bookie, then delete its cookie; auto-recovery does the copying",
-        &[value("", "bookieid", "Another bookie than that of the configuration")],
+        &[value("", "bookieid", "Bookie to decommission (default: the configured bookie)")],
         Act::DecommissionBookie,
     ),
-    command("triggeraudit", "Make the auditor look for lost bookies now", &[], Act::TriggerAudit),
+    command("triggeraudit", "Make the auditor check for lost bookies now", &[], Act::TriggerAudit),
     Command {
         name: "forceauditchecks",
-        about: "Make the auditor's checks due",
+        about: "Force the auditor's periodic checks to run",
         options: &[],
         arguments: "[...]",
         act: Act::Refused(
-            "this command works on an auditor of the original only, when it begins; `triggeraudit` is the one for lost bookies",
+            "this command affects only BookKeeper's Java auditor, when that starts; use `triggeraudit` to check for lost bookies",
         ),
     },
     other_disk("readjournal", "Print a journal file"),
-    other_disk("initbookie", "Check that a new bookie's folders are empty"),
+    other_disk("initbookie", "Check that a new bookie's directories are empty"),
     other_disk("bookieformat", "Delete a bookie's data"),
-    other_disk("updatecookie", "Change the host name or the folders in cookies"),
+    other_disk("updatecookie", "Change the host name or the directories in cookies"),
     other_disk("convert-to-db-storage", "Convert an index"),
     other_disk("convert-to-interleaved-storage", "Convert an index"),
     other_disk("rebuild-db-ledger-locations-index", "Rebuild an index"),
@@ -370,4 +371,4 @@ pub(crate) const COMMANDS: &[Command] = &[
 ];
 
 const RENAME: &str =
-    "rewriting bookie ids in ledger metadata is not part of this version; the original's shell can do it";
+    "this version cannot rewrite bookie ids in ledger metadata; use BookKeeper's own shell";

@@ -1,6 +1,6 @@
-//! Commands about the files of a bookie that does not run.
+//! Tests of the commands that inspect the files of a stopped bookie.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use std::io::Cursor;
 use std::path::Path;
@@ -26,7 +26,7 @@ impl AddSink for Ends {
     }
 }
 
-/// A bookie's folder with three entries of ledger 7 and one of ledger 8, the latter deleted.
+/// Creates a bookie directory with three entries of ledger 7 and one entry of the deleted ledger 8.
 fn folder() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     let disk = Arc::new(RealDisk::open(folder.path().join("hulse")).unwrap());
@@ -41,7 +41,7 @@ fn folder() -> TempDir {
         let crc = crc32c::crc32c(&payload);
         let bytes = EntryBuf::new(&header, &Digester::Crc32c, b"", payload, crc);
         bookie.add(AddOp { ledger, entry, key: KEY, recovery: false, bytes, owner: 0, seat: Seat(0) }, &sink);
-        // One commit each, so that it is known where each lies.
+        // Wait for each add, so that every entry has its own commit and the layout is deterministic.
         let done = ends.recv_timeout(Duration::from_secs(20)).unwrap();
         done.into_iter().for_each(|done| drop(done.result.unwrap()));
     }
@@ -67,7 +67,7 @@ fn run(folder: &Path, line: &str) -> String {
     if let Err(error) = result {
         text += &format!("! {error}\n");
     }
-    // Where the folder is, and where records lie, is not what is tested.
+    // Hide the temporary directory's path, which differs between runs.
     text.replace(&folder.display().to_string(), "DIR")
 }
 
@@ -78,7 +78,7 @@ fn segments_and_what_is_in_them() {
     let files = "--------- Printing the list of Journal Files ---------\nDIR/hulse/log/1.seg\n\n";
     assert_eq!(run("listfilesondisc -txn"), files);
     assert!(run("listfilesondisc").starts_with(files));
-    // Sorted segments may lie in a ledger folder; this one is none, and says so.
+    // Sorted segments may be in a ledger directory. This file is not a valid segment, which the commands must report.
     let sorted = folder.path().join("ledgers/hulse/sorted");
     std::fs::create_dir_all(&sorted).unwrap();
     std::fs::write(sorted.join("9.sorted"), [0; 8192]).unwrap();
@@ -104,7 +104,7 @@ fn segments_and_what_is_in_them() {
     assert_eq!(one.lines().filter(|line| line.starts_with("--------- Lid=")).count(), 1, "{one}");
     assert_eq!(run("readlog 1 -l 9").lines().nth(1), Some("Entry log 1 has no such entry"));
     assert_eq!(run("readlog 5"), "! there is no segment 5, only: 1\n");
-    let wrong = "! cannot take entry log `x.log`: expected the number or the name of a segment (`7.seg`)\n";
+    let wrong = "! invalid entry log `x.log`: expected the number or the name of a segment (`7.seg`)\n";
     assert_eq!(run("readlog x.log"), wrong);
 
     let sizes = "Print entryLogMetadata of entrylog 1 (DIR/hulse/log/1.seg)\nentryLogId: 1, total size: 172\n\
@@ -147,8 +147,8 @@ fn damage_and_running_bookies() {
     bytes[at] ^= 1;
     std::fs::write(&path, bytes).unwrap();
     let check = run(folder.path(), "localconsistencycheck");
-    assert!(check.contains("are not what was written"), "{check}");
-    assert!(check.contains("! 1 damaged stretches"), "{check}");
+    assert!(check.contains("are corrupt"), "{check}");
+    assert!(check.contains("! found 1 corrupt regions"), "{check}");
     let log = run(folder.path(), "readlog 1");
     assert!(log.contains("N/A. Corrupted: "), "{log}");
 
@@ -157,6 +157,6 @@ fn damage_and_running_bookies() {
     assert!(refused.contains("is in use by another process"), "{refused}");
     drop(held);
     let empty = tempfile::tempdir().unwrap();
-    let nothing = "! no log of a bookie of this kind in DIR: name its folders (journalDirectories)\n";
+    let nothing = "! no Hulse bookie log in DIR: set journalDirectories to the bookie's directories\n";
     assert_eq!(run(empty.path(), "lastmark"), nothing);
 }

@@ -1,6 +1,6 @@
-//! Command lines against a metadata store in memory, and what they print.
+//! Runs command lines against an in-memory metadata store and checks their output.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use bookkeeper_proto::{BookieId, Cookie, DigestType, EntryId, LedgerMetadata, Le
 use bytes::Bytes;
 use metadata::{ConnectOptions, Expected, MetadataStore, ServiceUri};
 
-/// A metadata store in memory, and the address under which the shell finds it.
+/// An in-memory metadata store and the URI under which the shell finds it.
 struct Cluster(Arc<dyn MetadataStore>, String);
 
 impl Cluster {
-    /// Nothing in it.
+    /// Creates an empty store.
     async fn empty(name: &str) -> Cluster {
         let uri = format!("metadata-store:memory:{name}");
         let address = uri.parse::<ServiceUri>().unwrap().store;
         Cluster(metadata::connect(&address, &ConnectOptions::default()).await.unwrap(), uri)
     }
 
-    /// With one bookie that takes writes, one that only reads, and one that does not run.
+    /// Creates a cluster with one writable, one read-only and one stopped bookie.
     async fn new(name: &str) -> Cluster {
         let cluster = Cluster::empty(name).await;
         ledger::initialize(&*cluster.0, "2a43c3bd-0f0c-4a53-8f5a-0c0d6c2b9f11").await.unwrap();
@@ -49,12 +49,12 @@ impl Cluster {
         self.0.put(path, Bytes::copy_from_slice(value), Expected::Any).await.unwrap();
     }
 
-    /// What is printed, then the error if there is one.
+    /// Runs a command and returns its output, followed by the error if there is one.
     async fn run(&self, line: &str) -> String {
         self.answering(line, "").await
     }
 
-    /// The same with something typed in.
+    /// Like `run`, with `typed` as the standard input.
     async fn answering(&self, line: &str, typed: &str) -> String {
         let settings = Settings::parse(|key| (key == "metadataServiceUri").then(|| self.1.clone())).unwrap();
         let mut out = Vec::new();
@@ -124,7 +124,7 @@ async fn ledgers() {
     cluster.check("ledgermetadata -ledgerid 7", &format!("ledgerID: 7\n{open}\n")).await;
     cluster.check("ledgermetadata -l 8", "! there is no ledger 8\n").await;
     cluster.check("ledgermetadata", "! option `-ledgerid` must be given\n").await;
-    cluster.check("ledgermetadata -l x", "! cannot take ledger id `x`: expected a whole number of at least 0\n").await;
+    cluster.check("ledgermetadata -l x", "! invalid ledger id `x`: expected a whole number of at least 0\n").await;
 
     let question = "Are your sure to delete Ledger : 7? (Y or N) ";
     assert_eq!(cluster.answering("deleteledger -l 7", "").await, question);
@@ -146,14 +146,14 @@ async fn ledger_metadata_through_a_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("dump");
     let path = path.to_str().unwrap();
-    // Version 1, which is kept as it is.
+    // Metadata in format version 1 is dumped and restored byte for byte.
     let bytes = b"BookieMetadataFormatVersion\t1\n1\n1\n0\n0\ta:1";
     cluster.put("/ledgers/00/0000/L0007", bytes).await;
     cluster.check(&format!("ledgermetadata -l 7 -dumptofile {path}"), "").await;
     assert_eq!(std::fs::read(path).unwrap(), bytes);
 
     let already =
-        "! ledger 7 has metadata already: `-update` replaces it, and nobody should use the ledger meanwhile\n";
+        "! ledger 7 has metadata already: `-update` replaces it, but the ledger must not be in use\n";
     cluster.check(&format!("ledgermetadata -l 7 -restorefromfile {path}"), already).await;
     let updated = "successfully updated ledger metadata 7\n";
     cluster.check(&format!("ledgermetadata -l 7 -restorefromfile {path} -update"), updated).await;
@@ -224,7 +224,7 @@ async fn cookies() {
     cluster.check("cookie_delete h:3181", "! Cookie not found for bookie 'h:3181'\n").await;
     std::fs::write(path, "x").unwrap();
     let refused = cluster.run(&format!("cookie_create -cf {path} h:3181")).await;
-    assert!(refused.starts_with("! cannot understand"), "{refused}");
+    assert!(refused.starts_with("! cannot parse"), "{refused}");
 }
 
 #[tokio::test]
@@ -246,7 +246,7 @@ async fn auto_recovery() {
     cluster.check("lostbookierecoverydelay -get", "LostBookieRecoveryDelay value in ZK: 60\n").await;
 
     cluster.check("whoisauditor", "! No auditor elected\n").await;
-    let nobody = "No auditor is elected: the next one looks for lost bookies when it begins\n";
+    let nobody = "No auditor is elected: the next one will check for lost bookies when it starts\n";
     cluster.check("triggeraudit", nobody).await;
     let delay = "/ledgers/underreplication/lostBookieRecoveryDelay";
     assert_eq!(cluster.0.get(delay).await.unwrap().unwrap().stat.version, 1);
@@ -254,7 +254,7 @@ async fn auto_recovery() {
     cluster.put(&format!("{election}/V_0000000002"), b"bookieId: \"b:1\"\n").await;
     cluster.put(&format!("{election}/V_0000000001"), b"bookieId: \"a:1\"\n").await;
     cluster.check("whoisauditor", "Auditor: a:1\n").await;
-    cluster.check("triggeraudit", "The auditor a:1 looks for lost bookies now\n").await;
+    cluster.check("triggeraudit", "The auditor a:1 is now checking for lost bookies\n").await;
 
     cluster.check("listunderreplicated", "Under replicated ledger count: 0\n").await;
     cluster.check("queryautorecoverystatus", "CurrentRecoverLedgerInfo:\n\t No Ledger is being recovered.\n").await;
@@ -304,7 +304,7 @@ async fn the_life_of_a_cluster() {
     cluster.put("/ledgers/idgen/ID-0000000007", b"").await;
     cluster.put("/ledgers/cookies/a:1", b"x").await;
     cluster.put("/ledgers/available/a:1", b"").await;
-    let nothing = "! there is a cluster already, nothing was changed\n";
+    let nothing = "! a cluster already exists; nothing was changed\n";
     cluster.check("metaformat -n", nothing).await;
     let asked = cluster.answering("metaformat", "N\n").await;
     assert!(asked.starts_with("Ledger root already exists.") && asked.ends_with(nothing), "{asked}");
@@ -351,16 +351,16 @@ async fn what_is_not_here_says_so() {
         let printed = cluster.run(line).await;
         assert!(printed.starts_with(&format!("! {name}: this command ")), "{printed}");
         let help = cluster.run(&format!("help {name}")).await;
-        assert!(help.contains(" Not here: "), "{help}");
+        assert!(help.contains(" Not supported: "), "{help}");
     }
     let help = cluster.run("help").await;
     assert!(help.contains("       listledgers "), "{help}");
-    assert!(help.lines().any(|line| line.trim().starts_with("readjournal ") && line.ends_with("(not here)")), "{help}");
+    assert!(help.lines().any(|line| line.trim().starts_with("readjournal ") && line.ends_with("(not supported)")), "{help}");
     let options = "listledgers: List all ledgers of the cluster (this may take a long time)\n\
                    Usage: hulse shell listledgers [options]\n  \
                    -m, --meta                       Print metadata\n  \
                    --bookieid VALUE                 Only ledgers with entries on this bookie\n  \
-                   -l, --ledgerIdFormatter VALUE    long, hex or uuid; counts before -ledgeridformat\n";
+                   -l, --ledgerIdFormatter VALUE    long, hex or uuid; overrides -ledgeridformat\n";
     cluster.check("help listledgers", options).await;
     cluster.check("listledgers -help", options).await;
 }

@@ -1,6 +1,6 @@
-//! Commands that speak to bookies, against three of ours behind their wire servers.
+//! Tests of the commands that connect to bookies, against three Hulse bookies with real listeners.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use std::io::{self, Cursor};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl DiskSpace for FixedSpace {
     }
 }
 
-/// Three bookies, registered in a metadata store in memory.
+/// Three bookies, registered in an in-memory metadata store.
 struct Cluster {
     servers: Vec<Server>,
     runtime: Runtime,
@@ -46,7 +46,7 @@ impl Cluster {
             let store = metadata::connect(&address, &ConnectOptions::default()).await.unwrap();
             ledger::initialize(&*store, "2a43c3bd-0f0c-4a53-8f5a-0c0d6c2b9f11").await.unwrap();
             for server in &servers {
-                // Nothing published: the id says where it is.
+                // The registration has no endpoint info, so the id serves as the address.
                 let path = format!("/ledgers/available/{}", server.local_addr());
                 store.put(&path, Bytes::new(), Expected::Any).await.unwrap();
             }
@@ -96,7 +96,7 @@ fn writing_and_reading_tests_leave_nothing_behind() {
     let test = cluster.run("simpletest -ensemble 3 -writeQuorum 2 -ackQuorum 2 -numEntries 100");
     assert_eq!(test, "Ledger ID: 0\n100 entries written to ledger 0. Last entry Id 99\n");
     let too_many = cluster.run("simpletest -e 4 -w 2 -a 2");
-    assert_eq!(too_many, "! 3 bookies take writes, 4 are needed\n");
+    assert_eq!(too_many, "! 3 bookies are writable, but 4 are needed\n");
     assert!(cluster.run("simpletest -e 2 -w 3 -a 2").contains("expected 64 >= ensemble >= write quorum"));
     let sanity = cluster.run("bookiesanity -e 5");
     assert_eq!(sanity, "Read 5 entries from ledger 1\nBookie sanity test succeeded\n");
@@ -130,8 +130,8 @@ impl AddSink for Ends {
     }
 }
 
-/// An open ledger 7 over the first two bookies, with the password `secret` and three entries, of which the last two are not known to be
-/// confirmed.
+/// Writes an open ledger 7 on the first two bookies, with the password `secret` and three entries. The LAC covers only
+/// the first entry.
 fn write_open_ledger(cluster: &Cluster) {
     let metadata = LedgerMetadata {
         ensemble_size: 2,
@@ -183,10 +183,10 @@ fn entries_of_a_ledger_up_to_what_is_confirmed_and_on_one_bookie() {
     let some = cluster.run(&format!("readledger -l 7 -b {bookie} -fe 2 -le 3"));
     assert_eq!(some, format!("{}Failed to read entry 3 -- no entry 3 in ledger 7\n", alone(2)));
     let none = cluster.run(&format!("readledger -l 7 -b {}", cluster.id(2)));
-    assert!(none.contains("did not do it"), "{none}");
+    assert!(none.contains("request to bookie ") && none.contains(" failed"), "{none}");
     assert!(cluster.run("ledgermetadata -l 7").contains("state=OPEN"));
 
-    // Recovered, all three count.
+    // After recovery, all three entries are confirmed.
     let message = |entry: i64| format!("{}entry-{entry}\n", line(entry));
     let recovered = cluster.run("readledger -l 7 -firstentryid 1 -r -msg");
     assert_eq!(recovered, format!("{}{}", message(1), message(2)));
@@ -203,7 +203,7 @@ fn what_a_bookie_has_is_copied_to_another() {
     let [leaving, stays, new] = [0, 1, 2].map(|bookie| cluster.id(bookie));
     assert_eq!(cluster.run(&format!("recover -q {leaving},{new}")), "ledgerID: 7\nLedgers to recover: 1\n");
     assert_eq!(cluster.run(&format!("recover -dryrun {new}")), "Ledgers to recover: 0\n");
-    // Nobody answers, which is a no.
+    // The empty input counts as no.
     let asked = cluster.run(&format!("recover {leaving}"));
     let question = "Are you sure to recover them : (Y or N) ! nothing was changed\n";
     assert_eq!(asked, format!("Bookies : {leaving}\n{question}"));
@@ -218,7 +218,7 @@ fn what_a_bookie_has_is_copied_to_another() {
     let there: String = (0..3).map(|entry| format!("--------- Lid=7, Eid={entry} ---------\n")).collect();
     assert_eq!(cluster.run(&format!("readledger -l 7 -b {new}")), there);
 
-    // With two bookies of three there is nobody to take over from one of both.
+    // When two of the three bookies are excluded, no replacement bookie is left.
     let nobody = cluster.run(&format!("recover -f {new},{leaving}"));
     assert_eq!(nobody, "! ledger 7 cannot be recovered\n");
     let left = cluster.run(&format!("recover -f -sku {new},{leaving}"));

@@ -1,4 +1,4 @@
-//! Options that say where a cluster is and how one gets in, over what `client.conf` says.
+//! The connection, TLS and authentication options shared by the tools. They override `client.conf`.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -9,39 +9,41 @@ use client::{Client, ClientConf, ClientOptions, ServiceUrl};
 use crate::failure::Failure;
 use crate::secret::Secret;
 
-/// What `pulsar-client` and `pulsar-perf` call these options, both work in both.
+/// Connection, TLS and authentication options. Both tools accept the option names of both `pulsar-client` and
+/// `pulsar-perf`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Access {
-    /// Configuration file, as `client.conf` of the original [default: the one that $PULSAR_CLIENT_CONF names, then conf/client.conf]
+    /// Configuration file in the format of Pulsar's `client.conf` [default: $PULSAR_CLIENT_CONF, then conf/client.conf]
     #[arg(long, global = true, value_name = "FILE")]
     conf_file: Option<PathBuf>,
-    /// Instead of that file, ~/.config/hulse/contexts/NAME.conf [default: $HULSE_CONTEXT]
+    /// Read ~/.config/hulse/contexts/NAME.conf as the configuration file [default: $HULSE_CONTEXT]
     #[arg(long, global = true, value_name = "NAME")]
     context: Option<String>,
-    /// How to prove who one is: token, basic, tls or oauth2, or the original's class
+    /// Authentication plugin: token, basic, tls, oauth2, or Pulsar's class name
     #[arg(long, alias = "auth_plugin", global = true, value_name = "NAME")]
     auth_plugin: Option<String>,
-    /// What the plugin needs. Others on this machine can read a command line, so keep secrets in a file: file:///PATH for a token, or
-    /// authParams in `client.conf`
+    /// Authentication parameters. Other users of this machine can read the command line, so keep secrets in a file:
+    /// file:///PATH for a token, or authParams in `client.conf`
     #[arg(long, global = true, value_name = "TEXT")]
     auth_params: Option<Secret>,
-    /// PEM file with the authorities whose servers are believed, for pulsar+ssl:// addresses [default: those of the system]
+    /// PEM file with the trusted CA certificates for pulsar+ssl:// addresses [default: the system's trust store]
     #[arg(long, alias = "tlsTrustCertsFilePath", global = true, value_name = "FILE")]
     trust_cert_file: Option<String>,
-    /// Believe any server, also one that listens in: for trials only
+    /// Do not verify the server's TLS certificate (insecure; for testing only)
     #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     tls_allow_insecure: Option<bool>,
-    /// Whether the server's certificate must name its host [default: true]
+    /// Verify that the server's TLS certificate matches its host name [default: true]
     #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     tls_enable_hostname_verification: Option<bool>,
-    /// Which of the addresses that brokers advertise is used [default: their first]
+    /// Name of the advertised listener to connect to [default: the broker's first one]
     #[arg(long, global = true, value_name = "NAME")]
     listener_name: Option<String>,
     #[command(flatten)]
     refused: Refused,
 }
 
-/// Options of the original that protect or lead elsewhere, and that these tools cannot act on: refused, so that nobody counts on them.
+/// Pulsar's encryption, proxy and key store options, which these tools do not implement. They are rejected instead of
+/// ignored, so that users do not rely on them.
 #[derive(Debug, Clone, Args)]
 struct Refused {
     #[arg(long, global = true, hide = true, value_name = "NAME", value_parser = encryption)]
@@ -58,38 +60,38 @@ struct Refused {
 }
 
 fn encryption(_: &str) -> Result<Infallible, &'static str> {
-    Err("these tools do not encrypt messages yet; leave it out to send and read them in clear")
+    Err("these tools do not encrypt messages yet; omit this option to send and read unencrypted messages")
 }
 
 fn proxy(_: &str) -> Result<Infallible, &'static str> {
-    Err("these tools do not choose a broker behind a proxy by its name in TLS; name the proxy itself as the address")
+    Err("these tools do not support SNI routing through a proxy; use the proxy's address as the service URL")
 }
 
 fn key_store(_: &str) -> Result<Infallible, &'static str> {
     Err(
-        "these tools read PEM files; `keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 -nodes`, makes one of a \
-         key store, for --trust-cert-file and --auth-plugin tls",
+        "these tools read only PEM files; convert a key store with `keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 -nodes`, and use --trust-cert-file and --auth-plugin tls",
     )
 }
 
-/// Where a cluster is and how one gets in.
+/// The service URL of a cluster and the client options for connecting to it.
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster {
     pub(crate) url: ServiceUrl,
-    /// Clones share the tokens that are fetched.
+    /// The client options. Clones share fetched tokens.
     pub(crate) options: ClientOptions,
 }
 
 const DEFAULT_URL: &str = "pulsar://localhost:6650";
 
 impl Access {
-    /// `url`: as the command line names it. `variables`: which may name the configuration file.
+    /// Combines the options with the configuration file. `url` is the service URL from the command line, and
+    /// `variables` are the environment variables that may name the file.
     pub(crate) fn cluster(&self, url: Option<&str>, variables: &[&str]) -> Result<Cluster, Failure> {
         let mut conf = ClientConf::choose(self.conf_file.as_deref(), self.context.as_deref(), variables)?;
         let text = |flag: Option<bool>| flag.map(|flag| flag.to_string());
         conf.set("brokerServiceUrl", url.map(str::to_owned));
         if self.auth_plugin.is_some() {
-            // Those of the file belong to another plugin.
+            // The parameters in the file belong to a different plugin.
             conf.set("authParams", Some(String::new()));
         }
         conf.set("authPlugin", self.auth_plugin.clone());
@@ -138,7 +140,7 @@ mod tests {
     fn nothing_is_sent_without_the_protection_that_was_asked_for() {
         for (option, expected) in [
             ("--encryption-key-name=key", "do not encrypt"),
-            ("--proxy-url=pulsar+ssl://proxy:4443", "name the proxy itself"),
+            ("--proxy-url=pulsar+ssl://proxy:4443", "use the proxy's address as the service URL"),
             ("--use-keystore-tls", "openssl pkcs12"),
             ("--keystore-path=x.jks", "openssl pkcs12"),
         ] {
@@ -165,7 +167,7 @@ mod tests {
             (
                 None,
                 "--tls-allow-insecure=false --tlsTrustCertsFilePath=/no/file",
-                Err("cannot speak TLS: cannot read `/no/file`"),
+                Err("cannot set up TLS: cannot read `/no/file`"),
             ),
             (Some("http://a:8080"), "", Err("binary protocol")),
         ] {

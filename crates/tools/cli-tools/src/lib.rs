@@ -1,17 +1,21 @@
-//! The command-line tools that talk to any Pulsar server, `hulse client` and `hulse perf`, and `hulse tokens`.
+//! The command-line tools `hulse client` and `hulse perf`, which work with any Pulsar server, and `hulse tokens`.
 //!
-//! What lives here: options and output of the original's `pulsar-client`, `pulsar-perf` and `pulsar tokens` (4.0.1), over the rooms
-//! `client` and `identity`.
-//! Options about what does not exist yet (schemas, encryption, transactions) are not there instead of being ignored. What it
-//! must never know: the wire, and that there is a server in the same binary.
+//! This crate implements the options and output of `pulsar-client`, `pulsar-perf` and `pulsar tokens` (Pulsar 4.0.1) on
+//! top of the crates `client` and `authentication`. Options for features that are not implemented yet (schemas,
+//! encryption, transactions) are rejected instead of ignored. The crate must not depend on the wire format or on the
+//! server, even though both are in the same binary.
 //!
-//! Read first: [`client::Command`], [`perf::Command`]. Tests: beside each module; with the real binary in
-//! `tests/e2e/test_tools.py`.
+//! Read first: [`client::Command`] and [`perf::Command`]. Unit tests are beside each module, and
+//! `tests/e2e/test_tools.py` tests the real binary.
+//!
+//! - To change an option or an output line, start in the module of that command under `client`, `perf` or `tokens`.
+//! - To add a single-dash option with several letters (`-xy`), start in `options`.
+//! - To change the connection, TLS and authentication options, including those that are rejected, start in `access`.
 
 #![deny(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "they panic when the reader has left: use `say`, `complain`"
+    reason = "they panic when the pipe is closed: use `print_line` and `print_error`"
 )]
 
 mod access;

@@ -1,3 +1,5 @@
+//! Table-driven and property tests of the producer state machine.
+
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -35,7 +37,7 @@ struct World {
     core: Core<u32>,
     start: Instant,
     now_ms: u64,
-    /// As told in `check`.
+    /// The observed effects, in the notation of `check`.
     seen: Vec<String>,
     frames: Vec<(Bytes, Bytes)>,
 }
@@ -75,7 +77,7 @@ impl World {
             }
             "up" => self.core.connected(number, "p".to_owned(), -1, DEFAULT_MAX_MESSAGE_BYTES, &mut out),
             "down" => self.core.disconnected(number, &mut out),
-            // Every receipt comes on the connection of its epoch: the tens.
+            // The tens digit is the epoch of the connection on which the receipt arrives.
             "r" => self.core.receipt(number / 10, &receipt(number % 10), &mut out),
             "terminated" => {
                 let (code, message) = code(ServerError::TopicTerminatedError);
@@ -127,7 +129,7 @@ fn receipt(sequence_id: u64) -> CommandSendReceipt {
     CommandSendReceipt { producer_id: 7, sequence_id, message_id, ..Default::default() }
 }
 
-/// First and last sequence id and the bodies of a frame.
+/// Decodes a SEND frame and returns its first and last sequence ids and its message bodies.
 fn sent(head: &Bytes, payload: &Bytes) -> (u64, u64, Vec<Bytes>) {
     let mut bytes = BytesMut::from(&head[..]);
     bytes.extend_from_slice(payload);
@@ -152,8 +154,8 @@ fn sent(head: &Bytes, payload: &Bytes) -> (u64, u64, Vec<Bytes>) {
     (send.sequence_id, metadata.highest_sequence_id.unwrap_or(send.sequence_id), bodies)
 }
 
-/// `+`: a message; `r01`: receipt of entry 1 on connection 0. `S`: sent, `D0*3`: three messages from 0 are done, `!`: failed,
-/// `R`: reconnect.
+/// Events: `+` queues a message, and `r01` is the receipt of entry 1 on connection 0. Expected: `S` is a send, `D0*3`
+/// completes three messages starting at 0, `!` is a failure, and `R` is a reconnection.
 fn check(events: &str, expected: &str) {
     check_with(rules(), events, expected);
 }
@@ -174,7 +176,7 @@ fn batches_end_when_they_are_full_or_late() {
     check("up0 big600 big600", "S0");
     check("up0 big1500 +", "S0");
     check_with(Rules { batching: None, ..rules() }, "up0 + +", "S0 S1");
-    // What cannot be in a batch keeps its turn.
+    // A message that cannot be batched is still sent in order.
     check("up0 + later + ms10", "S0 S1 S2");
 }
 
@@ -183,7 +185,7 @@ fn receipts_complete_in_order_and_once() {
     check("up0 + + + + ms10 r00 r03", "S0 S3 D0*3 D3*1");
     check("up0 + + + r00 r00", "S0 D0*3");
     check("up0 r00", "");
-    // One is missing: both sides begin again from what is held.
+    // A receipt is missing, so the producer reconnects and resends the pending entries.
     check("up0 + + + + + + r03 up1 r10 r13", "S0 S3 R S0 S3 D0*3 D3*3");
 }
 
@@ -202,7 +204,7 @@ fn there_is_room_for_so_much() {
     check("up0 + + + + + + + + +", "S0 S3 full8");
     check("up0 + + + + + + + + + r00 + r03", "S0 S3 full8 D0*3 S6 D3*3");
     check("up0 big900 big900 big900", "S0 full2");
-    // A large one is taken when nothing else is held.
+    // A message above the byte limit is accepted when nothing else is pending.
     check("up0 big3000 +", "S0 full1");
     check("up0 big6000000", "large");
 }
@@ -269,7 +271,7 @@ fn compressed_batches() {
 }
 
 proptest! {
-    /// Whatever happens: every message is told once, in order, and what is acknowledged was sent with its own body.
+    /// For any sequence of events, each message completes exactly once and in order, and was sent with its own body.
     #[test]
     fn nothing_is_lost_or_told_twice(events in proptest::collection::vec(0u8..9, 1..200)) {
         let mut rules = rules();
@@ -277,7 +279,7 @@ proptest! {
         let mut world = World::new(rules);
         world.event("up0");
         let (mut epoch, mut up, mut acked) = (0, true, 0);
-        // What the server has without having told: first sequence ids.
+        // The first sequence ids of the entries that the server has stored but not yet confirmed.
         let mut stored = std::collections::VecDeque::new();
         for event in events {
             match event {
@@ -319,7 +321,7 @@ proptest! {
                 prop_assert!(!told.starts_with('!') && !told.starts_with("full"));
             }
         }
-        // Healed, everything is told.
+        // After reconnecting, every message completes.
         if !up {
             world.event(&format!("up{epoch}"));
         }

@@ -1,9 +1,11 @@
+//! Commands that inspect and control auto-recovery: under-replicated ledgers, the auditor and the recovery delay.
+
 use auto_recovery::UnderReplication;
 
 use super::Call;
 use crate::Failure;
 
-/// `listunderreplicated`
+/// `listunderreplicated`: lists the ledgers that have an under-replication marker.
 pub(super) async fn list(call: &mut Call<'_, '_>, nodes: &UnderReplication) -> Result<(), Failure> {
     let with = call.given.value("missingreplica");
     let without = call.given.value("excludingmissingreplica");
@@ -33,7 +35,7 @@ pub(super) async fn list(call: &mut Call<'_, '_>, nodes: &UnderReplication) -> R
     call.console.say(format!("Under replicated ledger count: {}", found.len()))
 }
 
-/// `queryautorecoverystatus`: the ledgers that somebody works on.
+/// `queryautorecoverystatus`: lists the ledgers that a replication worker is currently repairing.
 pub(super) async fn status(call: &mut Call<'_, '_>, nodes: &UnderReplication) -> Result<(), Failure> {
     call.console.say("CurrentRecoverLedgerInfo:")?;
     let mut is_idle = true;
@@ -46,7 +48,7 @@ pub(super) async fn status(call: &mut Call<'_, '_>, nodes: &UnderReplication) ->
     if is_idle { call.console.say("\t No Ledger is being recovered.") } else { Ok(()) }
 }
 
-/// `autorecovery`: the switch of the whole cluster. Without an option it says where it stands.
+/// `autorecovery`: enables or disables auto-recovery for the whole cluster, or prints its state if no option is given.
 pub(super) async fn switch(call: &mut Call<'_, '_>, nodes: &UnderReplication) -> Result<(), Failure> {
     let is_disabled = !nodes.is_enabled().await?;
     match (call.given.has("enable"), call.given.has("disable")) {
@@ -67,14 +69,14 @@ pub(super) async fn switch(call: &mut Call<'_, '_>, nodes: &UnderReplication) ->
     }
 }
 
-/// `lostbookierecoverydelay`: seconds that a bookie may be gone before its ledgers are copied.
+/// `lostbookierecoverydelay`: gets or sets how many seconds a bookie may be down before its ledgers are re-replicated.
 pub(super) async fn delay(call: &mut Call<'_, '_>, nodes: &UnderReplication) -> Result<(), Failure> {
     match (call.given.has("get"), call.given.number::<u32>("set")?) {
         (true, None) => match nodes.lost_bookie_recovery_delay().await? {
             Some(seconds) => call.console.say(format!("LostBookieRecoveryDelay value in ZK: {seconds}")),
             None => {
                 let path = nodes.paths().lost_bookie_recovery_delay();
-                Err(Failure::Refused(format!("`{path}` does not exist: no auditor has run, and nobody has set it")))
+                Err(Failure::Refused(format!("`{path}` does not exist: no auditor has run, and the delay has never been set")))
             }
         },
         (false, Some(seconds)) => {
@@ -85,7 +87,7 @@ pub(super) async fn delay(call: &mut Call<'_, '_>, nodes: &UnderReplication) -> 
     }
 }
 
-/// `whoisauditor`
+/// `whoisauditor`: prints the elected auditor.
 pub(super) async fn who_is_auditor(call: &mut Call<'_, '_>, nodes: &UnderReplication) -> Result<(), Failure> {
     match nodes.auditor().await? {
         Some(bookie) => call.console.say(format!("Auditor: {bookie}")),
@@ -93,11 +95,11 @@ pub(super) async fn who_is_auditor(call: &mut Call<'_, '_>, nodes: &UnderReplica
     }
 }
 
-/// `triggeraudit`
+/// `triggeraudit`: makes the auditor check for lost bookies immediately.
 pub(super) async fn trigger_audit(call: &mut Call<'_, '_>, nodes: &UnderReplication) -> Result<(), Failure> {
     nodes.trigger_audit().await?;
     match nodes.auditor().await? {
-        Some(bookie) => call.console.say(format!("The auditor {bookie} looks for lost bookies now")),
-        None => call.console.say("No auditor is elected: the next one looks for lost bookies when it begins"),
+        Some(bookie) => call.console.say(format!("The auditor {bookie} is now checking for lost bookies")),
+        None => call.console.say("No auditor is elected: the next one will check for lost bookies when it starts"),
     }
 }

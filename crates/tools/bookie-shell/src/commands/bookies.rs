@@ -1,3 +1,5 @@
+//! Commands that list bookies, their endpoints and a summary of the cluster.
+
 use auto_recovery::UnderReplication;
 use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo};
 use metadata::MetadataStore;
@@ -5,7 +7,7 @@ use metadata::MetadataStore;
 use super::Call;
 use crate::{Failure, bookies};
 
-/// `listbookies`: those asked for, or all three kinds.
+/// `listbookies`: lists the writable, read-only or all bookies. Without an option it prints all three lists.
 pub(super) async fn list(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let asked = ["readwrite", "readonly", "all"].map(|kind| call.given.has(kind));
     let wanted = if asked.contains(&true) { asked } else { [true; 3] };
@@ -30,7 +32,7 @@ pub(super) async fn list(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> 
     if is_empty { call.console.say("No bookie exists!") } else { Ok(()) }
 }
 
-/// `endpointinfo`: what a bookie has published about its doors.
+/// `endpointinfo`: prints the endpoints that a bookie has published.
 pub(super) async fn endpoints(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let id = call.given.needed("bookieid")?;
     let bookie = BookieId::parse(id).map_err(|error| Failure::Usage(error.to_string()))?;
@@ -65,7 +67,7 @@ pub(super) async fn endpoints(call: &mut Call<'_, '_>, store: &dyn MetadataStore
     Ok(())
 }
 
-/// `clusterinfo`, in JSON.
+/// `clusterinfo`: prints bookie counts and the auto-recovery state as JSON.
 pub(super) async fn cluster_info(
     call: &mut Call<'_, '_>,
     store: &dyn MetadataStore,
@@ -86,7 +88,7 @@ pub(super) async fn cluster_info(
         ("totalBookiesCount", all.to_string()),
         ("writableBookiesCount", writable.to_string()),
         ("readonlyBookiesCount", read_only.to_string()),
-        // A bookie that was never started with a cookie counts as running all the same.
+        // A running bookie may have no cookie, so the difference could be negative.
         ("unavailableBookiesCount", all.saturating_sub(writable + read_only).to_string()),
     ];
     let lines = fields.map(|(name, value)| format!("  \"{name}\" : {value}")).join(",\n");

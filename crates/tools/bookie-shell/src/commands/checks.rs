@@ -1,3 +1,5 @@
+//! Commands that test bookies by writing and reading a ledger, and that report their disk space.
+
 use std::sync::Arc;
 
 use bookkeeper_proto::{BookieId, DigestType, EntryId, LedgerId};
@@ -10,10 +12,10 @@ use rand::{Rng, SeedableRng};
 use super::Call;
 use crate::{Failure, bookies, client};
 
-/// Bytes of entries that are in memory at once.
+/// The maximum number of entry bytes held in memory at once.
 const READ_BYTES: usize = 4 << 20;
 
-/// `simpletest`: a ledger over several bookies is written, read back, and deleted.
+/// `simpletest`: writes a ledger across several bookies, reads it back and deletes it.
 pub(super) async fn simple(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let ensemble = call.given.number("ensemble")?.unwrap_or(3);
     let write_quorum = call.given.number("writeQuorum")?.unwrap_or(2);
@@ -26,7 +28,7 @@ pub(super) async fn simple(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
     let writable = bookies::writable(&**store).await?;
     if writable.len() < quorums.ensemble() {
         let (found, wanted) = (writable.len(), quorums.ensemble());
-        return Err(Failure::Refused(format!("{found} bookies take writes, {wanted} are needed")));
+        return Err(Failure::Refused(format!("{found} bookies are writable, but {wanted} are needed")));
     }
     let config = client::new_ledger(quorums, DigestType::Crc32c);
     let ledgers = client::over(store, call.settings, &writable, config).await?;
@@ -47,18 +49,18 @@ pub(super) async fn simple(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
         read_back(&ledgers, ledger, count, |_| payload.clone()).await
     };
     let result = result.await;
-    // Also after a failure: a test leaves nothing behind.
+    // Delete the test ledger even after a failure.
     let deleted = ledgers.delete(ledger).await;
     result?;
     Ok(deleted?)
 }
 
-/// `bookiesanity`: a ledger on this bookie alone is written, read back, and deleted.
+/// `bookiesanity`: writes a ledger on the configured bookie only, reads it back and deletes it.
 pub(super) async fn sanity(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let count: usize = call.given.number("entries")?.unwrap_or(10);
     let seconds: u64 = call.given.number("timeout")?.unwrap_or(1);
     let id = call.settings.bookie_id.as_deref().ok_or_else(|| {
-        Failure::Usage("the bookie is not known: set bookieId or advertisedAddress in its configuration".to_owned())
+        Failure::Usage("the bookie id is unknown: set bookieId or advertisedAddress in the bookie's configuration".to_owned())
     })?;
     let bookie = BookieId::parse(id).map_err(|error| Failure::Usage(error.to_string()))?;
     let mut settings = call.settings.clone();
@@ -66,7 +68,7 @@ pub(super) async fn sanity(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
     settings.read_timeout = settings.add_timeout;
     let quorums = Quorums::new(1, 1, 1).expect("1/1/1 is valid");
     let config = client::new_ledger(quorums, DigestType::Hmac);
-    // One that is not registered is looked for where its id says.
+    // If the bookie is not registered, its id is used as its address.
     let ledgers = client::over(store, &settings, &[bookie], config).await?;
     let written = ledgers.write(Vec::new()).await?;
     let ledger = written.ledger();
@@ -83,7 +85,7 @@ pub(super) async fn sanity(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
     call.console.say("Bookie sanity test succeeded")
 }
 
-/// Reads a closed ledger with `count` entries and compares them.
+/// Reads a closed ledger and checks that it holds exactly `count` entries with the expected payloads.
 async fn read_back(
     ledgers: &Ledgers,
     ledger: LedgerId,
@@ -102,7 +104,7 @@ async fn read_back(
         for entry in ledgers.read(ledger, next, last, READ_BYTES).await? {
             next = entry.header.entry;
             if entry.payload() != payload_of(next.0 as usize) {
-                return Err(Failure::Refused(format!("entry {next} of ledger {ledger} is not what was written")));
+                return Err(Failure::Refused(format!("entry {next} of ledger {ledger} differs from what was written")));
             }
             next = next.next();
         }
@@ -110,7 +112,7 @@ async fn read_back(
     Ok(())
 }
 
-/// `bookieinfo`: free and total bytes of every bookie that answers.
+/// `bookieinfo`: prints the free and total disk space of every bookie that responds.
 pub(super) async fn disk_space(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let mut ids = bookies::writable(&**store).await?;
     ids.extend(bookies::read_only(&**store).await?);
@@ -145,7 +147,7 @@ pub(super) async fn disk_space(call: &mut Call<'_, '_>, store: &Arc<dyn Metadata
     call.console.say(format!("Total disk capacity in the cluster:\t{total}{}", readable(total)))
 }
 
-/// In units of 1000, with up to three decimals, rounded down; nothing for less than 1000 bytes.
+/// Formats a size in units of 1000, rounded down to at most three decimals. Returns an empty string below 1000 bytes.
 fn readable(bytes: i64) -> String {
     const UNITS: [&str; 5] = ["", "KB", "MB", "GB", "TB"];
     let bytes = bytes.max(0);

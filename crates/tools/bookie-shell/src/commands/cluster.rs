@@ -1,3 +1,5 @@
+//! Commands that initialize, format and delete a cluster's metadata.
+
 use bookkeeper_proto::layout::{INSTANCE_ID_PATH, LAYOUT_PATH, LEDGERS_ROOT, LayoutError};
 use bookkeeper_proto::ledger_path::RootChild;
 use bookkeeper_proto::{LedgerManager, LedgersRoot, UnderReplicationPaths};
@@ -8,18 +10,18 @@ use super::Call;
 use crate::failure::metadata as failed;
 use crate::{Failure, bookies};
 
-/// What lies under the root beside ledgers.
+/// The children of the ledgers root that do not hold ledgers.
 const SPECIAL: [&str; 7] = ["available", "cookies", "LAYOUT", "INSTANCEID", "underreplication", "idgen", "idgen-long"];
-/// What ids of ledgers are drawn from; it goes with the ledgers.
+/// The nodes from which ledger ids are allocated. They are deleted together with the ledgers.
 const ID_GENERATORS: [&str; 2] = ["idgen", "idgen-long"];
 
-/// `whatisinstanceid`
+/// `whatisinstanceid`: prints the cluster's instance id.
 pub(super) async fn instance_id(call: &mut Call<'_, '_>, store: &dyn MetadataStore, uri: &str) -> Result<(), Failure> {
     let id = read_instance_id(store).await?.ok_or_else(no_cluster)?;
     call.console.say(format!("Metadata Service Uri: {uri} InstanceId: {id}"))
 }
 
-/// `initnewcluster`: only where there is nothing yet.
+/// `initnewcluster`: initializes the cluster's metadata. Fails if the ledgers root already exists.
 pub(super) async fn init(call: &mut Call<'_, '_>, store: &dyn MetadataStore, uri: &str) -> Result<(), Failure> {
     call.console.say(format!("Initializing metadata for new cluster, metadata service: {uri}"))?;
     if exists(store, LEDGERS_ROOT).await? {
@@ -31,7 +33,7 @@ pub(super) async fn init(call: &mut Call<'_, '_>, store: &dyn MetadataStore, uri
     ))
 }
 
-/// `metaformat`: no ledgers, no cookies, a new instance id. Bookies keep their registrations.
+/// `metaformat`: deletes all ledgers and cookies and creates a new instance id. Bookie registrations are kept.
 pub(super) async fn format(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     if exists(store, LEDGERS_ROOT).await? {
         let question =
@@ -41,7 +43,7 @@ pub(super) async fn format(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
             false => call.console.confirm(question)?,
         };
         if !agreed {
-            return Err(Failure::Refused("there is a cluster already, nothing was changed".to_owned()));
+            return Err(Failure::Refused("a cluster already exists; nothing was changed".to_owned()));
         }
     }
     delete_ledgers(store).await?;
@@ -60,7 +62,8 @@ pub(super) async fn format(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
     call.console.say("Successfully formatted BookKeeper metadata")
 }
 
-/// `nukeexistingcluster`: everything under the root and the root itself, if no bookie runs and nothing strange lies there.
+/// `nukeexistingcluster`: deletes the ledgers root and everything under it. Fails if a bookie is running or the root
+/// has unknown children.
 pub(super) async fn nuke(call: &mut Call<'_, '_>, store: &dyn MetadataStore, uri: &str) -> Result<(), Failure> {
     let root = call.given.needed("zkledgersrootpath")?;
     let expected_id = call.given.value("instanceid");
@@ -116,7 +119,7 @@ async fn delete_ledgers(store: &dyn MetadataStore) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses a cluster whose ledgers lie elsewhere than they are looked for.
+/// Fails if the cluster uses a ledger manager other than `hierarchical`, because ledger paths would then differ.
 pub(super) async fn check_layout(store: &dyn MetadataStore) -> Result<(), Failure> {
     let Some(node) = store.get(LAYOUT_PATH).await.map_err(failed("read", LAYOUT_PATH))? else { return Ok(()) };
     let bad = |error: LayoutError| Failure::BadNode { path: LAYOUT_PATH.to_owned(), reason: error.to_string() };
@@ -129,7 +132,7 @@ pub(super) async fn check_layout(store: &dyn MetadataStore) -> Result<(), Failur
     }
 }
 
-/// `None`: the store holds no cluster.
+/// Reads the cluster's instance id. Returns `None` if the cluster is not initialized.
 pub(super) async fn read_instance_id(store: &dyn MetadataStore) -> Result<Option<String>, Failure> {
     let node = store.get(INSTANCE_ID_PATH).await.map_err(failed("read", INSTANCE_ID_PATH))?;
     Ok(node.map(|node| String::from_utf8_lossy(&node.value).into_owned()))

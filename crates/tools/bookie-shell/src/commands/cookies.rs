@@ -1,3 +1,5 @@
+//! Commands that create, read, update, delete and generate bookie cookies.
+
 use std::fs;
 
 use bookkeeper_proto::{BookieId, Cookie, LedgersRoot};
@@ -8,7 +10,7 @@ use super::{Call, cluster};
 use crate::Failure;
 use crate::failure::{file, metadata as failed};
 
-/// `cookie_create`: from a file, for a bookie that has none.
+/// `cookie_create`: stores a cookie from a file for a bookie that has none.
 pub(super) async fn create(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let path = path_of(&bookie);
@@ -21,7 +23,7 @@ pub(super) async fn create(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
     }
 }
 
-/// `cookie_update`: from a file, for a bookie that has one.
+/// `cookie_update`: replaces a bookie's existing cookie with one from a file.
 pub(super) async fn update(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let path = path_of(&bookie);
@@ -32,7 +34,7 @@ pub(super) async fn update(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
     put.map(drop).map_err(failed("replace", &path))
 }
 
-/// `cookie_get`
+/// `cookie_get`: prints a bookie's cookie.
 pub(super) async fn get(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let path = path_of(&bookie);
@@ -43,7 +45,7 @@ pub(super) async fn get(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> R
     call.console.say("---")
 }
 
-/// `cookie_delete`
+/// `cookie_delete`: deletes a bookie's cookie.
 pub(super) async fn delete(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let path = path_of(&bookie);
@@ -54,7 +56,7 @@ pub(super) async fn delete(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
     }
 }
 
-/// `cookie_generate`: into a file, for `cookie_create` or a bookie's folders.
+/// `cookie_generate`: writes a cookie to a file, for use with `cookie_create` or in a bookie's directories.
 pub(super) async fn generate(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let instance_id = match call.given.value("instance-id") {
@@ -76,7 +78,7 @@ pub(super) async fn generate(call: &mut Call<'_, '_>, store: &dyn MetadataStore)
     call.console.say(format!("Successfully saved the generated cookie to {path}"))
 }
 
-/// The one argument. Cookies exist for bookies that do not run, so it is not looked up.
+/// Parses the single argument as a bookie id. The id is not looked up, because stopped bookies also have cookies.
 fn bookie_id(call: &Call<'_, '_>) -> Result<BookieId, Failure> {
     match &call.given.arguments[..] {
         [id] => BookieId::parse(id).map_err(|error| Failure::Usage(error.to_string())),
@@ -87,7 +89,7 @@ fn bookie_id(call: &Call<'_, '_>) -> Result<BookieId, Failure> {
 fn from_file(call: &Call<'_, '_>) -> Result<Bytes, Failure> {
     let path = call.given.needed("cookie-file")?;
     let bytes = fs::read(path).map_err(file("read", path))?;
-    // A bookie whose cookie cannot be read does not start.
+    // Validate the cookie, because a bookie with an unreadable cookie does not start.
     match Cookie::decode(&bytes) {
         Ok(_) => Ok(bytes.into()),
         Err(error) => Err(Failure::BadNode { path: path.to_owned(), reason: error.to_string() }),

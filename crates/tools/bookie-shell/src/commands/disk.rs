@@ -1,4 +1,4 @@
-//! Commands about the files of a bookie of ours that does not run.
+//! Commands that inspect the files of a stopped Hulse bookie.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,13 +15,13 @@ use super::Call;
 use crate::Failure;
 use crate::failure::{file, metadata as metadata_failed};
 
-/// What lies in a configured folder: a bookie's files, and in it the log.
+/// The subdirectory of a configured directory that holds a bookie's files, including the `LOG` directory.
 const HOME: &str = "hulse";
 const LOG: &str = "log";
-/// Where compaction writes: beside the log, or in a ledger folder.
+/// The directory that compaction writes to, located beside the log or in a ledger directory.
 const SORTED: &str = "sorted";
 
-/// The segments of one configured folder, whose lock is held for as long as this lives.
+/// The segments of one configured directory. The directory stays locked as long as this value exists.
 struct Folder {
     path: PathBuf,
     has_log: bool,
@@ -29,7 +29,7 @@ struct Folder {
     _disk: Arc<RealDisk>,
 }
 
-/// `readlog`: the entries of one segment, all or some of them.
+/// `readlog`: prints the entries of one segment, optionally filtered.
 pub(super) fn read_log(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     let ledger = call.given.value("ledgerid").map(|id| call.formats.ledger.read(id)).transpose()?;
     let entry: Option<i64> = call.given.number("entryid")?.filter(|entry| *entry >= 0);
@@ -71,7 +71,7 @@ pub(super) fn read_log(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `readlogmetadata`: how much of one segment belongs to which ledger.
+/// `readlogmetadata`: prints how many bytes of one segment belong to each ledger.
 pub(super) fn read_log_metadata(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     for segment in named_segments(call)? {
         let content = read(&segment)?;
@@ -84,7 +84,7 @@ pub(super) fn read_log_metadata(call: &mut Call<'_, '_>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// `activeledgers`: the ledgers of one segment that the metadata store knows.
+/// `activeledgers`: prints the ledgers of one segment that still exist in the metadata store.
 pub(super) async fn active_ledgers(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let id: u64 = call.given.number("logId")?.ok_or_else(|| Failure::Usage("Missing entry log id".to_owned()))?;
     let folders = folders(call)?;
@@ -94,7 +94,7 @@ pub(super) async fn active_ledgers(call: &mut Call<'_, '_>, store: &dyn Metadata
         let total: u64 = sizes.values().sum();
         let ledgers: Vec<LedgerId> = sizes.keys().copied().collect();
         for ledger in ledgers {
-            // Ids below 0 are nobody's.
+            // Negative ids are not valid ledger ids and have no metadata path.
             let path = (ledger.0 >= 0).then(|| ledger_path(ledger));
             let is_known = match path {
                 Some(path) => store.exists(&path).await.map_err(metadata_failed("read", &path))?,
@@ -118,7 +118,7 @@ pub(super) async fn active_ledgers(call: &mut Call<'_, '_>, store: &dyn Metadata
     Ok(())
 }
 
-/// `lastmark`: where the log of each folder ends.
+/// `lastmark`: prints the end position of the log in each directory.
 pub(super) fn last_mark(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     for folder in folders(call)?.iter().filter(|folder| folder.has_log) {
         match folder.segments.iter().rfind(|segment| !segment.is_sorted) {
@@ -133,7 +133,8 @@ pub(super) fn last_mark(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `listfilesondisc`: segments of the log, sorted segments, and no index files, since each segment carries its own.
+/// `listfilesondisc`: lists log segments and sorted segments. There are no index files, because each segment contains
+/// its own index.
 pub(super) fn list_files(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     let asked = ["journal", "entrylog", "index"].map(|kind| call.given.has(kind));
     let [journal, entry_log, index] = if asked.contains(&true) { asked } else { [true; 3] };
@@ -159,14 +160,15 @@ pub(super) fn list_files(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `ledger`: where the entries of one ledger lie.
+/// `ledger`: prints the segment and offset of each entry of one ledger.
 pub(super) fn ledger_index(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     let id = call.given.arguments.first().map(String::as_str).unwrap_or_default();
     let ledger = call.formats.ledger.read(id)?;
     let mut places: BTreeMap<i64, (u64, u64)> = BTreeMap::new();
     let mut state = None;
     let folders = folders(call)?;
-    // A ledger lives in one log, whose sorted tier may lie in another folder: the newest record of an entry comes last.
+    // A ledger is stored in one log, but its sorted segments may be in another directory. Sort by age so that the
+    // newest record of an entry comes last.
     let mut segments: Vec<_> = folders.iter().flat_map(|folder| &folder.segments).collect();
     segments.sort_by_key(|segment| (segment.age, segment.is_sorted));
     for segment in segments {
@@ -193,7 +195,7 @@ pub(super) fn ledger_index(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `localconsistencycheck`: every record of every segment against its checksum.
+/// `localconsistencycheck`: verifies the checksum of every record in every segment.
 pub(super) fn check(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     call.console.say("=== Performing local consistency check ===")?;
     let mut errors = Vec::new();
@@ -204,7 +206,7 @@ pub(super) fn check(call: &mut Call<'_, '_>) -> Result<(), Failure> {
                 content
                     .damaged
                     .iter()
-                    .map(|(offset, len)| format!("{path}: {len} bytes at offset {offset} are not what was written")),
+                    .map(|(offset, len)| format!("{path}: {len} bytes at offset {offset} are corrupt")),
             ),
             Err(error) => errors.push(format!("{path}: {error}")),
         }
@@ -217,12 +219,12 @@ pub(super) fn check(call: &mut Call<'_, '_>) -> Result<(), Failure> {
         call.console.say(error)?;
     }
     Err(Failure::Refused(format!(
-        "{} damaged stretches: copies on other bookies are what is left of them",
+        "found {} corrupt regions: their data survives only in replicas on other bookies",
         errors.len()
     )))
 }
 
-/// All configured folders in which a bookie of ours keeps something; each journal folder must be one.
+/// Opens all configured directories that contain Hulse bookie files. Every journal directory must contain them.
 fn folders(call: &Call<'_, '_>) -> Result<Vec<Folder>, Failure> {
     let journals = &call.settings.journal_directories;
     let mut found: Vec<Folder> = Vec::new();
@@ -233,7 +235,7 @@ fn folders(call: &Call<'_, '_>) -> Result<Vec<Folder>, Failure> {
             Some(home) => found.push(open(path, &home)?),
             None if is_new && is_journal => {
                 return Err(Failure::Refused(format!(
-                    "no log of a bookie of this kind in {}: name its folders (journalDirectories)",
+                    "no Hulse bookie log in {}: set journalDirectories to the bookie's directories",
                     path.display()
                 )));
             }
@@ -243,14 +245,15 @@ fn folders(call: &Call<'_, '_>) -> Result<Vec<Folder>, Failure> {
     Ok(found)
 }
 
-/// Where a bookie keeps its files in a configured folder; one of standalone holds them directly.
+/// Returns the location of the bookie's files within a configured directory. A standalone server keeps them directly in
+/// that directory.
 fn home(folder: &Path) -> Option<PathBuf> {
     let has_files = |home: &PathBuf| home.join(LOG).is_dir() || home.join(SORTED).is_dir();
     [folder.join(HOME), folder.to_owned()].into_iter().find(has_files)
 }
 
 fn open(path: &Path, home: &Path) -> Result<Folder, Failure> {
-    // Nobody may write while it is read.
+    // Opening takes the directory lock, so no bookie can write while the files are read.
     let disk = Arc::new(RealDisk::open(home)?);
     let mut all = Vec::new();
     for kind in [LOG, SORTED] {
@@ -264,14 +267,14 @@ fn open(path: &Path, home: &Path) -> Result<Folder, Failure> {
     Ok(Folder { path: path.to_owned(), has_log, segments: all, _disk: disk })
 }
 
-/// The segments that the argument names, by id or by file name; every folder may have one of that id.
+/// Returns the segments that the argument names by id or file name. Each directory may have a segment with that id.
 fn named_segments(call: &Call<'_, '_>) -> Result<Vec<SegmentFile>, Failure> {
     let name = call.given.arguments.first().map(String::as_str).unwrap_or_default();
     let stem = Path::new(name).file_name().unwrap_or_default().to_string_lossy().into_owned();
     let number = stem.strip_suffix(".seg").or_else(|| stem.strip_suffix(".sorted")).unwrap_or(&stem);
     let id = number.parse().map_err(|_| {
         let expected = "the number or the name of a segment (`7.seg`)";
-        Failure::Usage(format!("cannot take entry log `{name}`: expected {expected}"))
+        Failure::Usage(format!("invalid entry log `{name}`: expected {expected}"))
     })?;
     let mut folders = folders(call)?;
     let is_path = name.contains('/');
@@ -330,7 +333,8 @@ fn show_entry(call: &mut Call<'_, '_>, found: &FoundEntry, bytes: &Bytes) -> Res
     call.console.say("")
 }
 
-/// What follows the digest. A bookie does not know how long that is: the type that matches is taken, else all behind the header.
+/// Returns the payload that follows the entry's digest. A bookie does not know the digest type, so each type is tried.
+/// If none matches, everything after the header is returned.
 fn payload(bytes: &Bytes) -> Bytes {
     let matching = [DigestType::Crc32c, DigestType::Crc32, DigestType::Hmac].into_iter().find_map(|digest| {
         let view = EntryView::parse(bytes.clone(), digest).ok()?;
@@ -358,7 +362,7 @@ fn show_damage(call: &mut Call<'_, '_>, segment: &SegmentFile, content: &Segment
         call.console.say(format!("N/A. Corrupted: {len} bytes at offset {offset} of {}", segment.path.display()))?;
     }
     match content.torn {
-        Some((offset, len)) => call.console.say(format!("A commit of {len} bytes at offset {offset} was not finished")),
+        Some((offset, len)) => call.console.say(format!("Incomplete commit (torn write) of {len} bytes at offset {offset}")),
         None => Ok(()),
     }
 }

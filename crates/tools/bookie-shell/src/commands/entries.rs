@@ -1,3 +1,5 @@
+//! The `readledger` command, which prints the entries of a ledger.
+
 use std::sync::Arc;
 
 use bookkeeper_proto::{BookieError, BookieId, EntryHeader, EntryId, LedgerId};
@@ -8,14 +10,14 @@ use super::{Call, ledgers};
 use crate::formats::EntryFormat;
 use crate::{Failure, client};
 
-/// Bytes of entries that are in memory at once.
+/// The maximum number of entry bytes held in memory at once.
 const READ_BYTES: usize = 4 << 20;
 
-/// `readledger`: entries up to LAC through the ledger's quorums, or whatever one bookie holds.
+/// `readledger`: prints the entries up to the LAC using quorum reads, or the entries that one bookie holds.
 pub(super) async fn read(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let ledger = call.formats.ledger.read(call.given.needed("ledgerid")?)?;
     let first = EntryId(call.given.number("firstentryid")?.unwrap_or(0).max(0));
-    // -1 is how the original says "to the end".
+    // As in BookKeeper's shell, -1 means "to the end".
     let last = call.given.number("lastentryid")?.filter(|last| *last >= 0).map(EntryId);
     let recovered = match call.given.has("force-recovery") {
         true => Some(recover(call, store, ledger).await?),
@@ -31,7 +33,7 @@ pub(super) async fn read(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>
     }
 }
 
-/// Closes the ledger where it ends, if it is open; returns its last entry.
+/// Recovers and closes the ledger if it is open, and returns its last entry.
 async fn recover(
     call: &mut Call<'_, '_>,
     store: &Arc<dyn MetadataStore>,
@@ -99,7 +101,7 @@ async fn from_bookie(
             Err(error) => {
                 call.console.say(format!("Failed to read entry {entry} -- {error}"))?;
                 match error {
-                    // Perhaps it lies on others only.
+                    // With striping, the entry may be stored only on other bookies.
                     BookieError::NoEntry { .. } => {}
                     BookieError::Gone { .. } => return Err(failed(error)),
                     _ => unread += 1,

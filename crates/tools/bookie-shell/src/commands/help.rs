@@ -1,9 +1,11 @@
+//! The `help` command.
+
 use super::Call;
 use crate::Failure;
 use crate::command_line::find;
 use crate::table::{Act, COMMANDS, Command, Opt, Takes};
 
-/// All commands, or the options of one.
+/// `help`: lists all commands, or the options of one command.
 pub(super) fn help(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     match call.given.arguments.first() {
         Some(name) => one(call, find(name)?),
@@ -26,7 +28,7 @@ fn all(call: &mut Call<'_, '_>) -> Result<(), Failure> {
 
 fn one(call: &mut Call<'_, '_>, command: &Command) -> Result<(), Failure> {
     if let Act::Refused(why) = command.act {
-        return call.console.say(format!("{}: {}. Not here: {why}.", command.name, command.about));
+        return call.console.say(format!("{}: {}. Not supported: {why}.", command.name, command.about));
     }
     call.console.say(format!("{}: {}", command.name, command.about))?;
     let options = if command.options.is_empty() { "" } else { " [options]" };
@@ -40,7 +42,7 @@ fn one(call: &mut Call<'_, '_>, command: &Command) -> Result<(), Failure> {
 
 fn note(command: &Command) -> &'static str {
     match command.act {
-        Act::Refused(_) => " (not here)",
+        Act::Refused(_) => " (not supported)",
         _ => "",
     }
 }

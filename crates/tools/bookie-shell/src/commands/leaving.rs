@@ -1,4 +1,4 @@
-//! Bookies that leave the cluster: what only they have is copied to others.
+//! Commands that remove bookies from the cluster by re-replicating their entries to other bookies.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use super::Call;
 use crate::failure::metadata as failed;
 use crate::{Failure, client};
 
-/// Between looks at the metadata of all ledgers.
+/// The interval between scans of all ledger metadata.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
-/// What the locks of ledgers say while they are copied from here.
+/// The holder name stored in a ledger's replication lock while this process repairs the ledger.
 const HOLDER: &str = "hulse-shell-recover";
 
-/// Entries that are copied at once.
+/// The number of entries that are copied in one batch.
 const BATCH: usize = 100;
 
 /// `decommissionbookie`: waits until the cluster's auto-recovery has replaced a stopped bookie everywhere, and deletes its cookie.
@@ -40,7 +40,7 @@ pub(super) async fn decommission(
     let decommission = Decommission { catalog, nodes: nodes.clone(), bookie: bookie.clone(), look_again: LOOK_AGAIN };
     let (mut last, mut said) = (None, Ok(()));
     let waited = decommission.run(|left| {
-        // The terminal's failure is told at the end: it does not change what the cluster does.
+        // An output error is reported only at the end, because it does not affect the cluster's progress.
         if last.replace(left) != Some(left) && said.is_ok() {
             said = call.console.say(format!("Ledgers of bookie {bookie} that are not replicated yet: {left}"));
         }
@@ -55,7 +55,7 @@ pub(super) async fn decommission(
     Ok(())
 }
 
-/// `recover`: copies what the named bookies have, or had, from here.
+/// `recover`: re-replicates the ledgers of the named bookies from this process.
 pub(super) async fn recover(
     call: &mut Call<'_, '_>,
     store: &Arc<dyn MetadataStore>,
@@ -86,7 +86,7 @@ pub(super) async fn recover(
     for ledger in ledgers {
         if !locks.claim(ledger).await? {
             left += 1;
-            call.console.say(format!("Ledger {ledger} is not recovered: somebody else works on it"))?;
+            call.console.say(format!("Ledger {ledger} is not recovered: another process holds its replication lock"))?;
             continue;
         }
         let result = repairer.repair(ledger, true).await;
@@ -96,7 +96,7 @@ pub(super) async fn recover(
                 recovered += 1;
                 continue;
             }
-            Ok(_) => "some of its bookies do not tell what they have".to_owned(),
+            Ok(_) => "some of its bookies did not report which entries they have".to_owned(),
             Err(error) if call.given.has("skipUnrecoverableLedgers") => error.to_string(),
             Err(error) => return Err(Failure::Repair { ledger, source: Box::new(error) }),
         };
@@ -115,7 +115,8 @@ pub(super) async fn recover(
     Ok(())
 }
 
-/// Those that need one of the bookies, or the one that was asked for.
+/// Returns the ledgers that have a replica on one of the `leaving` bookies, restricted by `-ledger` and
+/// `-skipOpenLedgers`.
 async fn ledgers_of(
     call: &Call<'_, '_>,
     catalog: &Catalog,
@@ -145,7 +146,7 @@ fn repairer(call: &Call<'_, '_>, store: &Arc<dyn MetadataStore>, catalog: Catalo
     let bookies = RemoteBookies::new(store.clone(), LedgersRoot::default(), config, Handle::current());
     let config = WorkerConfig {
         holder: HOLDER.to_owned(),
-        // One look at each ledger: what waits is the operator.
+        // Try each ledger once without delays, because an operator is waiting.
         waits: Waits { open_ledger: Duration::ZERO, first_failure: Duration::ZERO, longest_failure: Duration::ZERO },
         batch: BATCH,
         bytes_per_second: call.given.number::<u64>("replicationRate")?.filter(|rate| *rate > 0),
@@ -159,7 +160,7 @@ fn catalog(store: &Arc<dyn MetadataStore>) -> Catalog {
     Catalog { store: store.clone(), root: LedgersRoot::default() }
 }
 
-/// `false`: there was none.
+/// Deletes a bookie's cookie. Returns `false` if it had none.
 async fn delete_cookie(store: &dyn MetadataStore, bookie: &BookieId) -> Result<bool, Failure> {
     let path = LedgersRoot::default().cookie(bookie);
     match store.delete(&path, Expected::Any).await {

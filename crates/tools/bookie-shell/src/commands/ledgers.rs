@@ -1,3 +1,5 @@
+//! Commands that list and delete ledgers and that print, dump or restore their metadata.
+
 use std::fs;
 use std::sync::Arc;
 
@@ -14,7 +16,7 @@ use crate::Failure;
 use crate::failure::{file, metadata as metadata_failed};
 use crate::formats::LedgerFormat;
 
-/// `listledgers`: all of them, or those with entries on one bookie.
+/// `listledgers`: lists all ledgers, or those with entries on one bookie.
 pub(super) async fn list(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let bookie = call.given.value("bookieid").map(BookieId::from);
     let with_metadata = call.given.has("meta");
@@ -26,7 +28,7 @@ pub(super) async fn list(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>
             say_id(call, ledger)?;
             continue;
         }
-        // Deleted since it was listed, if there is nothing.
+        // The ledger may have been deleted since it was listed.
         let Some(node) = read(&**store, ledger).await? else { continue };
         if bookie.as_ref().is_some_and(|bookie| !has_entries_on(&node.metadata, bookie)) {
             continue;
@@ -39,7 +41,7 @@ pub(super) async fn list(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>
     Ok(())
 }
 
-/// `ledgermetadata`: printed, or copied from or to a file.
+/// `ledgermetadata`: prints a ledger's metadata, dumps it to a file or restores it from one.
 pub(super) async fn metadata(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let ledger = call.formats.ledger.read(call.given.needed("ledgerid")?)?;
     match (call.given.value("dumptofile"), call.given.value("restorefromfile")) {
@@ -66,7 +68,7 @@ async fn restore(
     file_path: &str,
 ) -> Result<(), Failure> {
     let bytes = fs::read(file_path).map_err(file("read", file_path))?;
-    // What nobody could read must not come into the store.
+    // Never store metadata that cannot be decoded.
     if let Err(error) = LedgerMetadata::decode(&bytes) {
         return Err(Failure::BadNode { path: file_path.to_owned(), reason: error.to_string() });
     }
@@ -79,13 +81,13 @@ async fn restore(
             call.console.say(format!("successfully updated ledger metadata {id}"))
         }
         Err(error) if error.is_bad_version() => Err(Failure::Refused(format!(
-            "ledger {ledger} has metadata already: `-update` replaces it, and nobody should use the ledger meanwhile"
+            "ledger {ledger} has metadata already: `-update` replaces it, but the ledger must not be in use"
         ))),
         Err(error) => Err(metadata_failed("create", &path)(error)),
     }
 }
 
-/// `deleteledger`, after a confirmation.
+/// `deleteledger`: deletes a ledger after asking for confirmation.
 pub(super) async fn delete(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let ledger = call.formats.ledger.read(call.given.needed("ledgerid")?)?;
     let question = format!("Are your sure to delete Ledger : {}?", call.formats.ledger.show(ledger));
@@ -99,18 +101,18 @@ pub(super) async fn delete(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
     Ok(reading(store).delete(ledger).await?)
 }
 
-/// A client that reaches no bookie: for what the metadata alone tells.
+/// Creates a ledger client without bookies, for operations that need only metadata.
 fn reading(store: &Arc<dyn MetadataStore>) -> Ledgers {
     Ledgers::new(store.clone(), Vec::new(), LedgersConfig::default(), StdRng::seed_from_u64(0))
 }
 
-/// A ledger's metadata, and the bytes that say so.
+/// A ledger's decoded metadata together with its stored bytes.
 pub(super) struct Node {
     bytes: Bytes,
     pub(super) metadata: LedgerMetadata,
 }
 
-/// `None`: there is no such ledger.
+/// Reads a ledger's metadata. Returns `None` if the ledger does not exist.
 pub(super) async fn read(store: &dyn MetadataStore, ledger: LedgerId) -> Result<Option<Node>, Failure> {
     let path = ledger_path(ledger);
     let Some(node) = store.get(&path).await.map_err(metadata_failed("read", &path))? else { return Ok(None) };
@@ -120,7 +122,8 @@ pub(super) async fn read(store: &dyn MetadataStore, ledger: LedgerId) -> Result<
     }
 }
 
-/// Whether any entry may lie there: an empty ledger has none, and neither has a segment behind the end of a closed one.
+/// Returns whether `bookie` may hold entries of the ledger. An empty ledger has none, nor does a fragment that starts
+/// after the last entry of a closed ledger.
 fn has_entries_on(metadata: &LedgerMetadata, bookie: &BookieId) -> bool {
     metadata.segments.iter().any(|segment| {
         let may_hold = match metadata.state {
@@ -140,7 +143,7 @@ fn shown(node: &Node) -> String {
     node.metadata.whole_line(&format_version(&node.bytes))
 }
 
-/// The number in the first line of the bytes, which were decoded before.
+/// Returns the format version from the first line of stored metadata that has already been decoded successfully.
 fn format_version(bytes: &[u8]) -> String {
     let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
     String::from_utf8_lossy(line).rsplit('\t').next().unwrap_or_default().to_owned()

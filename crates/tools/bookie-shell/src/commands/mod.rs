@@ -1,4 +1,4 @@
-//! What each command does. The lines are the original's, so that scripts that read them go on working.
+//! The command implementations. Their output matches BookKeeper's shell, so that existing scripts keep working.
 
 mod auto_recovery;
 mod bookies;
@@ -20,7 +20,7 @@ use crate::formats::Formats;
 use crate::table::Act;
 use crate::{Console, Failure, Invocation, Settings};
 
-/// What every command gets.
+/// The context that every command receives: arguments, formats, settings and console.
 struct Call<'a, 'c> {
     given: &'a Given,
     formats: Formats,
@@ -28,10 +28,10 @@ struct Call<'a, 'c> {
     console: &'a mut Console<'c>,
 }
 
-/// Does what the command line says and prints what it has to say about it. Needs a tokio runtime with I/O and timers.
+/// Runs the command and prints its output. Requires a tokio runtime with I/O and timers enabled.
 ///
 /// # Errors
-/// See [`Failure`]; something may have been printed before.
+/// See [`Failure`]. Some output may already have been printed.
 pub async fn run(invocation: &Invocation, settings: &Settings, console: &mut Console<'_>) -> Result<(), Failure> {
     let mut call = Call { given: &invocation.given, formats: invocation.formats, settings, console };
     let call = &mut call;

@@ -1,4 +1,4 @@
-//! `hulse client`: a few messages by hand.
+//! `hulse client`: produces, consumes or reads a few messages from the command line.
 
 pub(crate) mod consume;
 mod produce;
@@ -13,11 +13,11 @@ use crate::access::Access;
 use crate::failure::Failure;
 use crate::terminal::complain;
 
-/// Options that all of them have.
+/// The options shared by all subcommands of `hulse client`.
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// Binary protocol address of the cluster; several brokers with commas: pulsar://HOST:PORT,HOST:PORT; over TLS: pulsar+ssl://…
-    /// [default: brokerServiceUrl of the configuration file, else pulsar://localhost:6650]
+    /// Service URL of the cluster: pulsar://HOST:PORT[,HOST:PORT], or pulsar+ssl://… for TLS [default: brokerServiceUrl
+    /// of the configuration file, else pulsar://localhost:6650]
     #[arg(short, long, global = true, value_name = "URL")]
     url: Option<String>,
     #[command(flatten)]
@@ -36,7 +36,7 @@ pub enum Command {
     Read(read::Arguments),
 }
 
-/// 0: everything was done; 1: not everything, and standard error says why.
+/// Runs `hulse client`. The exit code is 0 on success, or 1 with the reason on standard error.
 pub fn run(arguments: Arguments) -> ExitCode {
     match serve(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
