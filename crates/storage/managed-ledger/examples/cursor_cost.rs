@@ -1,7 +1,9 @@
-//! What acknowledgements with receipts cost: bytes in the cursor's ledger, and time of one core without the bookie's.
+//! Measures the cost of acknowledgements with receipts: bytes in the cursor ledger, and CPU time of one core excluding
+//! the bookie.
 //!
-//! `cargo run --release -p managed-ledger --example cursor_cost`. So many acknowledgements arrive while a commit is written; the first of them
-//! finds nothing in flight and goes alone, the others share an entry.
+//! Run it with `cargo run --release -p managed-ledger --example cursor_cost`. The column "per commit" is the number of
+//! acknowledgements that arrive during one commit. The first of them finds nothing in flight and is written alone; the
+//! others share one entry.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a tool for developers")]
 
@@ -52,7 +54,8 @@ fn main() {
     }
 }
 
-/// All bytes, and the time for one in the middling commit: whatever else the machine does.
+/// Returns the total bytes written and the time per acknowledgement in the median commit, which is robust against other
+/// load on the machine.
 fn cost(order: &[u64], per_commit: usize) -> (usize, Duration) {
     let mut world = World::new(1, ManagedLedgerConfig::default());
     let (mut ml, mut shell) = (world.open(), Shell::default());
@@ -86,7 +89,8 @@ fn cost(order: &[u64], per_commit: usize) -> (usize, Duration) {
     (bytes, times[times.len() / 2] / per_commit as u32)
 }
 
-/// The bytes written until nothing is on its way; the managed ledger's own time is added to `took`.
+/// Runs effects until none is pending, and returns the bytes written. The time spent in the managed ledger is added to
+/// `took`.
 fn until_durable(world: &World, ml: &mut ManagedLedger, out: &mut Effects, took: &mut Duration) -> usize {
     let mut bytes = 0;
     while !out.is_empty() {

@@ -1,4 +1,4 @@
-//! What one cursor has acknowledged: the mark-delete position and what lies beyond it.
+//! The acknowledgement state of one cursor: the mark-delete position and the individual acknowledgements after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,8 @@ use crate::formats::{BatchedEntryDeletionIndexInfo, LongListMap, MessageRange, N
 use crate::line::Line;
 use crate::position::Position;
 
-/// Everything up to and including `mark_delete` is acknowledged; beyond it, what is in `acked`, and of the batches in
-/// `partial` the messages whose bit is 0.
+/// The acknowledged entries of a cursor: everything up to and including `mark_delete`, the entries in `acked`, and the
+/// messages whose bit is 0 in the batches in `partial`.
 ///
 /// Invariant: nothing in `acked` or `partial` lies at or before `mark_delete`, and the entry following `mark_delete` is
 /// not in `acked`.
@@ -23,7 +23,7 @@ pub(crate) struct Acks {
     partial: BTreeMap<Position, Vec<i64>>,
 }
 
-/// What changed since the last time it was written.
+/// The changes to a cursor's acknowledgements since they were last written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
     pub acked: BTreeMap<LedgerId, EntrySet>,
@@ -51,7 +51,7 @@ impl Acks {
         self.mark_delete
     }
 
-    /// Entries acknowledged beyond the mark-delete position.
+    /// Returns the number of entries acknowledged after the mark-delete position.
     pub(crate) fn acked_entries(&self) -> u64 {
         self.acked_entries
     }
@@ -62,7 +62,7 @@ impl Acks {
                 && self.acked.get(&position.ledger).is_some_and(|set| set.contains(position.entry.0))
     }
 
-    /// Of the 64 entries among which this one is, from a multiple of 64 on, those that are acknowledged, as bits.
+    /// Returns the bitmap of acknowledged entries for the aligned group of 64 entries that contains `position`.
     pub(crate) fn word(&self, position: Position) -> u64 {
         let first = Position::new(position.ledger.0, position.entry.0 & !63);
         let passed = match self.mark_delete {
@@ -90,14 +90,14 @@ impl Acks {
         at
     }
 
-    /// The `n`th entry, counted from 1, that is not acknowledged in whole.
+    /// Returns the `n`th entry, counted from 1, that is not fully acknowledged.
     pub(crate) fn nth_unacked(&self, n: u64, line: &Line) -> Option<Position> {
         let mut left = n.checked_sub(1)?;
         for (ledger, part) in line.iter().filter(|(ledger, _)| *ledger >= self.mark_delete.ledger) {
             let mut at = if ledger == self.mark_delete.ledger { self.mark_delete.entry.0 + 1 } else { 0 };
             let end = part.entries as i64;
             let acked = self.acked.get(&ledger).into_iter().flat_map(EntrySet::ranges);
-            // Behind the last range comes what is left of the ledger.
+            // The sentinel range makes the loop cover the rest of the ledger after the last real range.
             for (first, last) in acked.chain([(end, end)]) {
                 let gap = u64::try_from(first - at).unwrap_or(0);
                 if left < gap {
@@ -110,7 +110,7 @@ impl Acks {
         None
     }
 
-    /// The entries that are not acknowledged in whole.
+    /// Returns the entries that are not fully acknowledged.
     pub(crate) fn unacked(&self, line: &Line) -> Span {
         let mut span = Span::default();
         for (ledger, part) in line.iter().filter(|(ledger, _)| *ledger >= self.mark_delete.ledger) {
@@ -128,7 +128,7 @@ impl Acks {
     /// Acknowledges one entry, or those messages of it whose bit is 0 in `remaining` (missing words are 0; no word at
     /// all means the whole entry).
     pub(crate) fn ack(&mut self, position: Position, remaining: &[i64], line: &Line, changes: &mut Changes) {
-        // Trimmed meanwhile, or never there.
+        // Ignore entries that are trimmed, never existed, or are already acknowledged.
         if !line.contains(position) || self.contains(position) {
             return;
         }
@@ -136,7 +136,7 @@ impl Acks {
             return;
         }
         if line.following(self.mark_delete) == position {
-            // In order, the usual case: no set is touched.
+            // An in-order acknowledgement, the usual case, touches no set.
             self.move_to(position, changes);
             return self.advance(line, changes);
         }
@@ -147,7 +147,7 @@ impl Acks {
         self.advance(line, changes);
     }
 
-    /// Whether messages of the entry remain.
+    /// Records a batch index acknowledgement, and returns whether the entry still has unacknowledged messages.
     fn ack_partly(&mut self, position: Position, remaining: &[i64], changes: &mut Changes) -> bool {
         let merged: Vec<i64> = match self.partial.get(&position) {
             Some(known) => {
@@ -165,10 +165,11 @@ impl Acks {
         true
     }
 
-    /// Acknowledges everything up to and including `position`; with `remaining`, of that last entry only in part.
+    /// Acknowledges everything up to and including `position`. With `remaining`, that last entry is acknowledged only
+    /// in part.
     pub(crate) fn ack_through(&mut self, position: Position, remaining: &[i64], line: &Line, changes: &mut Changes) {
         let exists = line.contains(position);
-        // Whatever its numbers: up to an entry that is there.
+        // A position without an entry is rounded down to the last entry that exists before it.
         let position = if exists { position } else { line.preceding(line.at_or_after(position)) };
         if exists && remaining.iter().any(|&word| word != 0) {
             self.move_to(line.preceding(position), changes);
@@ -234,7 +235,7 @@ impl Acks {
         self.acked_entries += self.acked.entry(ledger).or_default().insert(first, last);
     }
 
-    /// Adds what was stored, whatever its order; [`Acks::advance`] has to follow.
+    /// Adds a stored range, in any order. The caller must call [`Acks::advance`] afterwards.
     pub(crate) fn restore(&mut self, ledger: LedgerId, first: i64, last: i64) {
         let first = if ledger == self.mark_delete().ledger { first.max(self.mark_delete().entry.0 + 1) } else { first };
         if ledger >= self.mark_delete().ledger && first.max(0) <= last {
@@ -242,14 +243,15 @@ impl Acks {
         }
     }
 
-    /// Adds a batch's stored bits.
+    /// Adds the stored acknowledgement bitmap of a batch.
     pub(crate) fn restore_partial(&mut self, position: Position, remaining: &[i64]) {
         if !self.contains(position) {
             self.ack_partly(position, remaining, &mut Changes::default());
         }
     }
 
-    /// Restores the invariant after a restore in any order, and after ledgers went: nothing refers to what is not there.
+    /// Re-establishes the invariant after restoring stored ranges or trimming ledgers, so that nothing refers to
+    /// entries that no longer exist.
     pub(crate) fn settle(&mut self, line: &Line) {
         self.move_to(line.start(), &mut Changes::default());
         self.advance(line, &mut Changes::default());
@@ -262,17 +264,18 @@ impl Acks {
         self.acked.values().map(EntrySet::range_count).sum()
     }
 
-    /// The same, at most `limit`: quick where that is small.
+    /// Counts the ranges like [`Acks::range_count`], but stops at `limit`, which is fast for a small limit.
     pub(crate) fn count_ranges(&self, limit: usize) -> usize {
         self.acked.values().flat_map(EntrySet::ranges).take(limit).count()
     }
 
-    /// Ledger, first, last (inclusive): all acknowledged beyond the mark-delete position.
+    /// Returns the acknowledged ranges after the mark-delete position as ledger, first entry and last entry
+    /// (inclusive).
     pub(crate) fn ranges(&self) -> impl Iterator<Item = (LedgerId, i64, i64)> + '_ {
         self.acked.iter().flat_map(|(&ledger, set)| set.ranges().map(move |(first, last)| (ledger, first, last)))
     }
 
-    /// The same as bits.
+    /// Returns the acknowledged entries after the mark-delete position as bitmap words.
     pub(crate) fn words(&self) -> impl Iterator<Item = (LedgerId, Words)> {
         self.acked.iter().flat_map(|(&ledger, set)| set.words().map(move |words| (ledger, words)))
     }
@@ -297,7 +300,7 @@ pub(crate) fn partial_info((position, remaining): (Position, &[i64])) -> Batched
     BatchedEntryDeletionIndexInfo { position: nested(position), delete_set: remaining.to_vec() }
 }
 
-/// The stored fields that all carriers of a cursor's state share.
+/// The acknowledgement fields that all stored forms of a cursor's state have in common.
 pub(crate) struct Stored<'a> {
     pub ranges: &'a [MessageRange],
     pub bitmaps: &'a [LongListMap],
@@ -310,7 +313,7 @@ impl Acks {
             self.restore_range(range, line);
         }
         for map in stored.bitmaps {
-            // A Java bit set: bit e is entry e.
+            // The values are the words of a Java `BitSet`, in which bit `e` stands for entry `e`.
             for (index, &word) in map.values.iter().enumerate() {
                 self.restore_word(LedgerId(map.key), index, word as u64);
             }
@@ -320,7 +323,7 @@ impl Acks {
         }
     }
 
-    /// [`Acks::restore`] for those of the entries `64 * index` and following whose bits are set.
+    /// Works like [`Acks::restore`] for entry `64 * index + n` of each set bit `n`.
     fn restore_word(&mut self, ledger: LedgerId, index: usize, bits: u64) {
         if bits == 0 {
             return;
@@ -331,7 +334,7 @@ impl Acks {
         }
     }
 
-    /// The original's ranges may span ledgers.
+    /// Restores one range. Ranges written by Pulsar may span several ledgers.
     fn restore_range(&mut self, range: &MessageRange, line: &Line) {
         let (lower, upper) = (range.lower_endpoint, range.upper_endpoint);
         if lower.ledger_id == upper.ledger_id {

@@ -1,4 +1,4 @@
-//! The writer of one ledger, in this crate's words: adds go out as effects, confirmed entries come back as payloads.
+//! Adapts the writer of one ledger to this crate: adds go out as effects, and confirmed entries come back as payloads.
 
 use std::time::Duration;
 
@@ -9,25 +9,25 @@ use ledger::{LedgerWriter, NewAdd, NewLedger, Seats, Succession, WriterEffect, W
 use crate::effect::{Effect, Effects, Now};
 use crate::task::{Purpose, Task, Work};
 
-/// How long a bookie that failed, and that nobody could replace, is let alone.
+/// Delay before another attempt to replace a failed bookie for which no replacement was found.
 const RETRY_MS: u64 = 10_000;
 
 pub(crate) struct Appender {
     writer: LedgerWriter,
     seats: Seats,
     digest: DigestType,
-    /// Monotonic milliseconds: when successors are looked for again.
+    /// When to look for replacement bookies again, in monotonic milliseconds.
     retry_at: u64,
-    /// When readers elsewhere are told of the LAC again, if nothing was added meanwhile.
+    /// When to send the next explicit LAC, in monotonic milliseconds, if nothing is added until then.
     tell_lac_at: u64,
-    /// The next entry when they were to be told last.
+    /// The writer's next entry id at the previous explicit LAC check.
     next_entry_then: EntryId,
 }
 
-/// Something a ledger's writer waits for.
+/// A response that a ledger's writer is waiting for.
 pub(crate) enum Answer {
     Added(AddDone),
-    /// Who takes over from bookies that failed.
+    /// The result of an ensemble change, which replaces failed bookies.
     Succession {
         ledger: LedgerId,
         succession: Succession,
@@ -61,7 +61,7 @@ impl Appender {
         self.writer.confirmed_length()
     }
 
-    /// Whether there is more than one bookie.
+    /// Returns whether the ensemble has more than one bookie.
     pub(crate) fn is_replicated(&self) -> bool {
         self.seats.ensemble().len() > 1
     }
@@ -78,13 +78,14 @@ impl Appender {
         let (ledger, digest) = (self.writer.ledger(), self.digest);
         let mut out = Translating { ledger, digest, seats: &self.seats, out, confirmed: never_confirms };
         let add = NewAdd { prefix, payload, payload_crc, owner };
-        self.writer.add(add, &mut out).expect("a failed writer is given up at once")
+        self.writer.add(add, &mut out).expect("a failed writer is dropped at once and gets no more adds")
     }
 
-    /// Takes an answer; `confirmed` gets the entries that are now written, in order, without header and digest.
+    /// Handles a response. `confirmed` is called in order for each entry that is now confirmed, with its payload
+    /// (without header and digest).
     ///
     /// # Errors
-    /// The ledger takes no more entries; those not confirmed have an unknown outcome.
+    /// The ledger accepts no more entries, and the outcome of the unconfirmed ones is unknown.
     pub(crate) fn on_answer(
         &mut self,
         answer: Answer,
@@ -102,15 +103,16 @@ impl Appender {
         self.writer.shrink();
     }
 
-    /// Looks for successors again, now and then, while there are too few bookies.
+    /// Periodically retries the ensemble change while failed bookies have no replacement.
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
         if self.writer.has_vacancies() && self.retry_at <= now.monotonic_ms {
             self.retry_at = now.monotonic_ms + RETRY_MS;
-            self.on_event(WriterEvent::Retry, out, never_confirms).expect("time ends no ledger");
+            self.on_event(WriterEvent::Retry, out, never_confirms).expect("a retry cannot fail the writer");
         }
     }
 
-    /// Tells readers elsewhere of the LAC once in `interval`, unless entries do.
+    /// Sends an explicit LAC for readers in other processes once per `interval`, unless new entries have carried the
+    /// LAC.
     pub(crate) fn tell_lac(&mut self, now: Now, interval: Duration, out: &mut Effects) {
         if now.monotonic_ms < self.tell_lac_at {
             return;
@@ -118,7 +120,7 @@ impl Appender {
         self.tell_lac_at = now.monotonic_ms + interval.as_millis() as u64;
         let next_entry = self.writer.next_entry();
         if std::mem::replace(&mut self.next_entry_then, next_entry) == next_entry {
-            self.on_event(WriterEvent::TellLac, out, never_confirms).expect("telling ends no ledger");
+            self.on_event(WriterEvent::TellLac, out, never_confirms).expect("sending the LAC cannot fail the writer");
         }
     }
 
@@ -134,7 +136,7 @@ impl Appender {
     }
 }
 
-/// Says what a writer does in this crate's words.
+/// Translates the effects of a ledger writer to the effects of this crate.
 struct Translating<'a, F> {
     ledger: LedgerId,
     digest: DigestType,
@@ -148,7 +150,7 @@ impl<F: FnMut(EntryId, Bytes, &mut Effects)> WriterEffects for Translating<'_, F
         match effect {
             WriterEffect::Send(op) => self.out.push(Effect::Append { bookie: self.seats.at(op.seat).clone(), op }),
             WriterEffect::Confirmed { entry, bytes, .. } => {
-                let view = EntryView::parse(bytes, self.digest).expect("the bookie committed what it was given");
+                let view = EntryView::parse(bytes, self.digest).expect("a confirmed entry has the bytes that were sent");
                 (self.confirmed)(entry, view.payload(), self.out);
             }
             WriterEffect::ChangeEnsemble(change) => {

@@ -1,11 +1,11 @@
-//! The entry cache: the entries that readers at the end of the log will ask for next, as slices of the commit blocks they
-//! were written in.
+//! The entry cache. It holds the entries that tailing readers will ask for next, as slices of the commit blocks in
+//! which they were written.
 //!
-//! A slice pins its whole block, which holds other topics' entries, too. So what is bounded is not the slices but the
-//! *window*: [`CacheBudget`] counts all bytes ever written in this process, and an entry may stay cached only while at most
-//! `budget` bytes were written after it. Blocks are written one after the other, therefore all pinned blocks together are
-//! never larger than the budget and the blocks at its edge, whoever pins them. What is read from bookies has a window of its
-//! own.
+//! A slice pins its whole block, which also holds entries of other topics. The cache therefore bounds a *window* rather
+//! than the size of the slices: [`CacheBudget`] counts all bytes ever written in this process, and an entry stays
+//! cached only while at most `budget` bytes were written after it. Blocks are written one after the other, so all
+//! pinned blocks together never exceed the budget plus the blocks at the edge of the window, whichever topics pin them.
+//! Entries read from bookies have a separate window.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,27 +22,27 @@ use crate::position::Position;
 pub struct CacheBudget {
     written: Window,
     read: Window,
-    /// What each block takes beside its entries; 0 where each entry lies by itself.
+    /// Bytes charged per commit block in addition to its entries; 0 if each entry has its own allocation.
     block_overhead: u64,
 }
 
 #[derive(Debug)]
 struct Window {
     budget_bytes: AtomicU64,
-    /// All bytes that entered a cache so far: the position of the window's end.
+    /// Total bytes that have entered the window, which is the position of its end.
     passed: AtomicU64,
 }
 
-/// What a cached entry takes beside its bytes.
+/// Bytes charged per cached entry in addition to its data.
 const ENTRY_OVERHEAD: usize = 128;
 
-/// What a block takes beside its entries: header, padding and alignment, each less than 4 KiB.
+/// Bytes that a commit block needs in addition to its entries: header, padding and alignment, each less than 4 KiB.
 const BLOCK_OVERHEAD: u64 = 8 << 10;
 
-/// A cache that runs empty between messages keeps room for so many.
+/// A cache that becomes empty keeps its allocation if the capacity is at most this many entries.
 const KEPT_ENTRIES: usize = 32;
 
-/// Caches that are not used themselves shrink when so much of a window has passed.
+/// Idle caches are expired each time a window advances by `1 / EXPIRY_STEPS` of its budget.
 const EDGES: u64 = 8;
 
 impl Window {
@@ -50,12 +50,12 @@ impl Window {
         Window { budget_bytes: AtomicU64::new(budget_bytes), passed: AtomicU64::new(0) }
     }
 
-    /// Moves the window on; the entry's stamp.
+    /// Advances the window by `bytes`, and returns its new end as the entry's stamp.
     fn enter(&self, bytes: u64) -> u64 {
         self.passed.fetch_add(bytes, Ordering::Relaxed) + bytes
     }
 
-    /// Entries stamped at or before this have to go.
+    /// Returns the stamp at or below which entries must be evicted.
     fn horizon(&self) -> u64 {
         self.passed.load(Ordering::Relaxed).saturating_sub(self.budget_bytes.load(Ordering::Relaxed))
     }
@@ -67,43 +67,45 @@ impl Window {
 }
 
 impl CacheBudget {
-    /// A budget of so many bytes for entries just written, and no limit over all managed ledgers for those read from
-    /// bookies; 0 switches the caching of what is written off.
+    /// Creates a budget of `budget_bytes` for recently written entries; 0 disables their caching. Entries read from
+    /// bookies have no process-wide limit unless [`CacheBudget::with_read_budget`] sets one.
     #[must_use]
     pub fn new(budget_bytes: u64) -> CacheBudget {
         CacheBudget { written: Window::new(budget_bytes), read: Window::new(u64::MAX), block_overhead: BLOCK_OVERHEAD }
     }
 
-    /// For bookies behind a network: what they confirm lies in memory entry by entry, and pins nothing else.
+    /// Charges nothing for commit blocks. This is for remote bookies, where each confirmed entry has its own allocation
+    /// and pins nothing else.
     #[must_use]
     pub fn without_blocks(self) -> CacheBudget {
         CacheBudget { block_overhead: 0, ..self }
     }
 
-    /// Limits what is kept of entries read from bookies.
+    /// Sets the process-wide budget for entries read from bookies.
     #[must_use]
     pub fn with_read_budget(self, budget_bytes: u64) -> CacheBudget {
         CacheBudget { read: Window::new(budget_bytes), ..self }
     }
 
-    /// Changes the budget of what is written. Caches shrink at their next turn or tick.
+    /// Changes the budget for written entries. Each cache shrinks when it is next used or at its next tick.
     pub fn set_budget(&self, budget_bytes: u64) {
         self.written.budget_bytes.store(budget_bytes, Ordering::Relaxed);
     }
 
-    /// A block of entries was written: counts what it takes beside them, so that blocks of one small entry are not taken for
-    /// nothing. To be told once for each.
+    /// Charges the overhead of a written commit block, so that blocks with one small entry are not undercounted. Call
+    /// it once per block.
     pub fn block_written(&self) {
         self.written.enter(self.block_overhead);
     }
 
-    /// An entry that nobody is going to read is not cached, but may lie in a block that others pin.
+    /// Charges an entry that has no readers. It is not cached, but may lie in a block that other entries pin.
     pub(crate) fn pass_by(&self, data: &[u8]) {
         self.written.enter(data.len() as u64);
     }
 
-    /// Changes whenever the windows have moved on by a good part: then [`ManagedLedger::expire_cache`](crate::ManagedLedger)
-    /// is due for those that hold something and had no turn since.
+    /// Returns a number that changes whenever a window has advanced by a fixed fraction of its budget. The caller
+    /// should then call [`ManagedLedger::expire_cache`](crate::ManagedLedger) on the managed ledgers that have cached
+    /// entries and were idle since the last change.
     pub fn edge(&self) -> u64 {
         self.written.edge().wrapping_add(self.read.edge())
     }
@@ -115,7 +117,8 @@ struct Cached {
     content: Content,
 }
 
-/// An entry's bytes, and what was read out of them so far: nothing before somebody wants it, and then once for all.
+/// The bytes of an entry and the values parsed from them. Each value is computed on first use and then shared by all
+/// readers.
 struct Content {
     data: Bytes,
     facts: Option<EntryFacts>,
@@ -129,21 +132,21 @@ impl Content {
     }
 }
 
-/// The cache of one managed ledger: its newest entries, and beside them what was last read from bookies.
+/// The cache of one managed ledger: its newest entries, and the entries most recently read from bookies.
 #[derive(Default)]
 pub(crate) struct EntryCache {
     tail: VecDeque<Cached>,
     tail_bytes: usize,
     read: OnDemand<BTreeMap<Position, Content>>,
-    /// Oldest read first, with its stamp.
+    /// Positions and stamps of the entries in `read`, oldest first.
     read_order: OnDemand<VecDeque<(Position, u64)>>,
     read_bytes: usize,
-    /// Entries that had to go for others.
+    /// Number of entries evicted because the windows moved past them.
     pub(crate) evicted: u64,
 }
 
 impl EntryCache {
-    /// Adds a just confirmed entry, the newest one.
+    /// Adds the newest entry, which has just been confirmed.
     pub(crate) fn push(&mut self, position: Position, data: Bytes, budget: &CacheBudget) {
         let stamp = budget.written.enter((data.len() + ENTRY_OVERHEAD) as u64);
         self.tail_bytes += data.len();
@@ -187,11 +190,11 @@ impl EntryCache {
         }
     }
 
-    /// Among what was written last, or else among what was read.
+    /// Looks among the recently written entries first, and then among those read from bookies.
     fn find(&mut self, position: Position) -> Option<&mut Content> {
         let first = self.tail.front().map(|cached| cached.position).filter(|first| position >= *first);
         let index = first.and_then(|first| {
-            // Mostly one ledger without holes: guess the index, else search.
+            // The tail is usually a contiguous part of one ledger, so try the computed index before a binary search.
             let guess = usize::try_from(position.entry.0 - first.entry.0).ok();
             let is_there = |index: &usize| self.tail.get(*index).is_some_and(|cached| cached.position == position);
             guess.filter(is_there).or_else(|| self.tail.binary_search_by_key(&position, |cached| cached.position).ok())
@@ -202,7 +205,7 @@ impl EntryCache {
         }
     }
 
-    /// Drops what the windows have passed.
+    /// Evicts the entries that the windows have moved past.
     pub(crate) fn expire(&mut self, budget: &CacheBudget) {
         let horizon = budget.written.horizon();
         while self.tail.front().is_some_and(|cached| cached.stamp <= horizon) {
@@ -216,14 +219,14 @@ impl EntryCache {
         }
     }
 
-    /// Drops newly written entries before `position`: all readers have them.
+    /// Drops recently written entries before `position`, which all readers have passed.
     pub(crate) fn drop_before(&mut self, position: Position) {
         while self.tail.front().is_some_and(|cached| cached.position < position) {
             self.pop();
         }
     }
 
-    /// Drops what was read from bookies; for a topic without anybody behind.
+    /// Drops the entries read from bookies. Used when no reader is catching up on the topic.
     pub(crate) fn drop_read(&mut self) {
         self.read.clear();
         self.read_order.clear();
@@ -239,7 +242,7 @@ impl EntryCache {
         }
     }
 
-    /// Gives back the room of what holds nothing.
+    /// Releases the memory of empty collections.
     pub(crate) fn shrink(&mut self) {
         if self.tail.is_empty() {
             self.tail = VecDeque::new();

@@ -1,52 +1,61 @@
-//! The settings of managed ledgers, typed. The original's keys and defaults are in each field's doc.
+//! Typed settings of managed ledgers. Each field's documentation gives Pulsar's key and default.
 
 use std::time::Duration;
 
 use ledger::Quorums;
 use ledger::placement::Groups;
 
-/// When ledgers roll over, what is retained, how cursors are written. Shared by all managed ledgers of a namespace;
-/// the broker hands over an overridden copy where policies say so.
+/// Settings for ledger rollover, retention and cursor persistence. All managed ledgers of a namespace share one value;
+/// the broker passes a modified copy where policies override it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ManagedLedgerConfig {
-    /// On how many bookies new ledgers lie, those of cursors included (`PersistencePolicies`). `None`: as all of this process
-    /// (`managedLedgerDefaultEnsembleSize` and its like).
+    /// Ensemble size and quorums of new ledgers, including cursor ledgers (`PersistencePolicies`). `None` uses the
+    /// defaults of the process (`managedLedgerDefaultEnsembleSize` and related keys).
     pub quorums: Option<Quorums>,
-    /// On which bookies they lie (the bookie affinity group). `None`: as all of this process.
+    /// The bookie affinity groups on which new ledgers are placed. `None` uses the default of the process.
     pub groups: Option<Groups>,
-    /// `managedLedgerMaxEntriesPerLedger`, 50 000.
+    /// Number of entries at which a ledger is full (`managedLedgerMaxEntriesPerLedger`, default 50 000).
     pub max_entries_per_ledger: u64,
-    /// `managedLedgerMaxSizePerLedgerMbytes`, 2048 MB. In bytes.
+    /// Size in bytes at which a ledger is full (`managedLedgerMaxSizePerLedgerMbytes`, default 2048 MB).
     pub max_bytes_per_ledger: u64,
-    /// `managedLedgerMinLedgerRolloverTimeMinutes`, 10. Zero: a full ledger rolls at once.
+    /// Minimum age of a ledger before rollover (`managedLedgerMinLedgerRolloverTimeMinutes`, default 10). With zero, a
+    /// full ledger rolls over at once.
     pub min_rollover_time: Duration,
-    /// `managedLedgerMaxLedgerRolloverTimeMinutes`, 240. Zero: age alone never rolls a ledger.
+    /// Age at which a ledger is rolled over (`managedLedgerMaxLedgerRolloverTimeMinutes`, default 240). With zero, age
+    /// alone never causes a rollover.
     pub max_rollover_time: Duration,
     /// Retention of consumed ledgers: `defaultRetentionTimeInMinutes`, `defaultRetentionSizeInMB`.
     pub retention: Retention,
-    /// `managedLedgerDefaultMarkDeleteRateLimit`, 1 per second. The shortest time between two writes of a cursor for
-    /// acknowledgements without a receipt.
+    /// Minimum time between two writes of a cursor for acknowledgements that need no receipt
+    /// (`managedLedgerDefaultMarkDeleteRateLimit`, default 1 per second).
     pub lazy_cursor_interval: Duration,
-    /// `managedLedgerCursorMaxEntriesPerLedger`, 50 000.
+    /// Number of entries at which a cursor ledger is rolled over (`managedLedgerCursorMaxEntriesPerLedger`, default 50
+    /// 000).
     pub max_entries_per_cursor_ledger: u64,
-    /// Its bytes, beside a few times those of the cursor's state. With many holes each entry is large.
+    /// Size in bytes at which a cursor ledger is rolled over, on top of a multiple of the size of the cursor's state.
+    /// Each entry is large if the cursor has many acknowledgement holes.
     pub max_cursor_ledger_bytes: u64,
-    /// `managedLedgerCursorRolloverTimeInSeconds`, 14 400 s.
+    /// Age at which a cursor ledger is rolled over (`managedLedgerCursorRolloverTimeInSeconds`, default 14 400).
     pub cursor_rollover_time: Duration,
-    /// `managedLedgerMaxUnackedRangesToPersistInMetadataStore`, 1000. Above it a closed cursor stays in its ledger.
+    /// Maximum number of acknowledged ranges in a cursor's metadata node
+    /// (`managedLedgerMaxUnackedRangesToPersistInMetadataStore`, default 1000). With more, the state of a closed cursor
+    /// stays in its ledger.
     pub max_ranges_in_metadata: usize,
-    /// `bookkeeperExplicitLacIntervalInMills`: how often a topic to which nothing is added tells readers of its ledgers elsewhere what is
-    /// confirmed. `None`: never; they hear of an entry with the next one.
+    /// How often an idle topic sends an explicit LAC for readers of its ledgers in other processes
+    /// (`bookkeeperExplicitLacIntervalInMills`). With `None` it never does, and those readers learn of an entry only
+    /// with the next one.
     pub explicit_lac_interval: Option<Duration>,
-    /// `autoSkipNonRecoverableData`, off. Whether readers go on behind entries that are lost; see
+    /// Whether readers skip entries that are lost (`autoSkipNonRecoverableData`, default off); see
     /// [`ManagedLedger::skip_lost`](crate::ManagedLedger::skip_lost).
     pub skips_lost_entries: bool,
-    /// `managedLedgerMaxUnackedRangesToPersist`, 10 000: the most ranges, and the most partly acknowledged batches, in one entry of a cursor
-    /// ledger. A broker of the original that takes over knows no more; our own go on with all there are.
+    /// Maximum number of ranges, and of partly acknowledged batches, in one entry of a cursor ledger
+    /// (`managedLedgerMaxUnackedRangesToPersist`, default 10 000). A Pulsar broker that takes over the topic sees only
+    /// that many; Hulse recovers all of them.
     pub max_ranges_per_cursor_entry: usize,
-    /// Ours: bytes one read from a bookie may bring.
+    /// Maximum bytes of one read from a bookie. Specific to Hulse.
     pub read_bytes: usize,
-    /// Ours: whether entries get a time and an index. Not where they are no messages, and readers expect nothing before them.
+    /// Whether entries are prefixed with broker entry metadata (timestamp and index). It is off for logs whose entries
+    /// are not messages and whose readers expect no prefix. Specific to Hulse.
     pub adds_entry_metadata: bool,
 }
 
@@ -75,7 +84,7 @@ impl Default for ManagedLedgerConfig {
 }
 
 impl ManagedLedgerConfig {
-    /// The [`Self::lazy_cursor_interval`] for so many writes a second; 0 and less are no limit, as in the original.
+    /// Converts a rate limit to a [`Self::lazy_cursor_interval`]. As in Pulsar, 0 or less means no limit.
     #[must_use]
     pub fn interval_of_rate(writes_per_second: f64) -> Duration {
         if writes_per_second > 0.0 {
@@ -86,14 +95,14 @@ impl ManagedLedgerConfig {
     }
 }
 
-/// The numbers of a persistence policy; `None` if no ledger can have them.
+/// Converts the numbers of a persistence policy to quorums. Returns `None` if they are not valid for a ledger.
 #[must_use]
 pub fn quorums_of_policy(ensemble: i32, write_quorum: i32, ack_quorum: i32) -> Option<Quorums> {
     let [ensemble, write, ack] = [ensemble, write_quorum, ack_quorum].map(|count| u32::try_from(count).unwrap_or(0));
     Quorums::new(ensemble, write, ack)
 }
 
-/// What is kept of consumed ledgers. The default deletes on consumption.
+/// The retention policy for consumed ledgers. The default deletes them as soon as they are consumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     pub time: RetentionTime,
@@ -106,26 +115,26 @@ impl Default for Retention {
     }
 }
 
-/// Limit of age since a ledger was closed.
+/// Retention limit on the time since a ledger was closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetentionTime {
-    /// -1: age never deletes.
+    /// Ledgers are never deleted because of their age (-1 in a policy).
     Unlimited,
-    /// A ledger older than this may go.
+    /// A consumed ledger older than this may be deleted.
     For(Duration),
 }
 
-/// Limit of the topic's total size.
+/// Retention limit on the total size of the topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetentionSize {
-    /// -1: size never deletes.
+    /// Ledgers are never deleted because of the topic's size (-1 in a policy).
     Unlimited,
-    /// Ledgers may go for as long as the topic stays at or above this.
+    /// Consumed ledgers may be deleted as long as the topic keeps at least this many bytes.
     Bytes(u64),
 }
 
 impl Retention {
-    /// From the numbers of a retention policy: negative means unlimited.
+    /// Converts the numbers of a retention policy, in which a negative value means unlimited.
     #[must_use]
     pub fn from_policy(retention_time_minutes: i64, retention_size_mb: i64) -> Retention {
         let time = match u64::try_from(retention_time_minutes) {

@@ -1,12 +1,13 @@
-//! One cursor: what is acknowledged, and how that becomes durable.
+//! The state machine of one cursor: its acknowledgements and how they become durable.
 //!
-//! A durable cursor writes to a ledger of its own, made when the first acknowledgement has to be stored. Each entry is a
-//! valid `PositionInfo` with the exact mark-delete position, and holds the whole state: the original reads only the last one. A
-//! state too large for that is cut, see [`CursorLedger::append_state`]: the parts of a snapshot still name the snapshot before it,
-//! only the last part names the new one, so that a crash in between loses nothing.
+//! A durable cursor writes to its own ledger, which is created when the first acknowledgement has to be stored. Each
+//! entry is a valid `PositionInfo` with the exact mark-delete position, and holds the whole state, because Pulsar reads
+//! only the last entry. A state too large for one entry is split; see [`CursorLedger::append_state`]. All parts of such
+//! a snapshot except the last still refer to the previous snapshot, so a crash in between loses nothing.
 //!
-//! A new cursor ledger becomes the truth in this order: created, whole snapshot durable, `ManagedCursorInfo` points to it
-//! (compare-and-set), then the acknowledgements it covers are confirmed and the old ledger is deleted.
+//! A new cursor ledger takes effect in this order: it is created, a full snapshot in it becomes durable, and
+//! `ManagedCursorInfo` is pointed to it by compare-and-set. Only then are the acknowledgements that it covers confirmed
+//! and the old ledger deleted.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
@@ -22,12 +23,14 @@ use crate::line::Line;
 use crate::position::Position;
 use crate::unknown::MANAGED_CURSOR_INFO;
 
-/// What a consumer acknowledges.
+/// An acknowledgement from a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ack {
-    /// One entry. `remaining`: the words of the batch's bit set, bit 1 = message not acknowledged; empty = all are.
+    /// Acknowledges one entry. For a batch index acknowledgement, `remaining` holds the words of a bit set in which 1
+    /// marks an unacknowledged message. If it is empty, the whole entry is acknowledged.
     Individual { position: Position, remaining: Vec<i64> },
-    /// Everything up to and including an entry; `remaining` as above, for the last entry only.
+    /// Acknowledges everything up to and including an entry. `remaining` is a bit set as in `Individual`, and applies
+    /// to the last entry only.
     Cumulative { position: Position, remaining: Vec<i64> },
 }
 
@@ -36,21 +39,21 @@ pub enum Ack {
 pub enum InitialPosition {
     Earliest,
     Latest,
-    /// Everything up to and including this counts as acknowledged.
+    /// Everything up to and including this position counts as acknowledged.
     After(Position),
 }
 
-/// A cursor to create.
+/// The parameters for creating a cursor.
 #[derive(Clone, Debug)]
 pub struct NewCursor {
-    /// The subscription's plain name; its path is encoded in here.
+    /// The subscription's name, not URL-encoded. This crate encodes it for the metadata path.
     pub name: String,
     pub initial: InitialPosition,
-    /// Non-durable cursors live in memory and hold nothing back from trimming.
+    /// Whether the cursor is stored. A non-durable cursor lives in memory and does not prevent trimming.
     pub durable: bool,
-    /// `properties` of the original (`pulsar.replicated.subscription`, …).
+    /// Pulsar's numeric cursor `properties`, such as `pulsar.replicated.subscription`.
     pub properties: Vec<(String, i64)>,
-    /// `cursorProperties`: the subscription's properties.
+    /// The subscription's properties (Pulsar's `cursorProperties`).
     pub cursor_properties: Vec<(String, String)>,
 }
 
@@ -58,23 +61,25 @@ pub struct NewCursor {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CursorStats {
     pub mark_delete: Position,
-    /// Where it is stored, and the last entry there that is durable; `None`: in its node, or not at all.
+    /// The cursor ledger being written and its last durable entry. `None` if there is none, as when the state is in the
+    /// metadata node or is not stored.
     pub ledger: Option<(LedgerId, EntryId)>,
-    /// When that ledger was begun, in Unix milliseconds; without one, when the managed ledger was opened.
+    /// When that ledger was created, in Unix milliseconds. Without a ledger, when the managed ledger was opened.
     pub switched_ms: u64,
-    /// Ledger, first and last entry: acknowledged beyond the mark-delete position. At most as many as were asked for.
+    /// Acknowledged ranges after the mark-delete position as ledger, first entry and last entry, up to the requested
+    /// number.
     pub ranges: Vec<(LedgerId, i64, i64)>,
-    /// How many ranges there are.
+    /// Total number of acknowledged ranges.
     pub range_count: usize,
-    /// The original's `properties`.
+    /// Pulsar's numeric cursor `properties`.
     pub properties: Vec<(String, i64)>,
 }
 
-/// What the managed ledger has to do for a cursor at the side.
+/// A background task that the managed ledger has to start for a cursor.
 #[derive(Debug)]
 pub(crate) enum CursorWork {
     CreateLedger,
-    /// Compare-and-set of the cursor's node.
+    /// Writes the cursor's metadata node by compare-and-set.
     PutInfo(Bytes),
     DeleteLedger(LedgerId),
 }
@@ -84,71 +89,75 @@ pub(crate) struct Cursor {
     pub acks: Acks,
     pub store: Option<Store>,
     changes: Changes,
-    /// Receipts wanted for changes that are in no append yet.
+    /// Tokens of the receipts requested for changes that no append covers yet.
     waiting: Vec<u64>,
 }
 
-/// The durable side of a cursor.
+/// The persistence state of a durable cursor.
 pub(crate) struct Store {
     pub info_version: i64,
     attached: Attached,
     cursor_properties: Vec<StringProperty>,
-    /// What another version wrote into the node, see [`unknown`](crate::unknown).
+    /// Protobuf fields that another version wrote into the node; see [`unknown`](crate::unknown).
     unknown: Vec<u8>,
-    /// Receipts wanted for other `cursor_properties`, which only the node holds.
+    /// Tokens of the receipts requested for changes to `cursor_properties`, which are stored only in the node.
     renewals: Vec<u64>,
-    /// The ledger that the node names.
+    /// The cursor ledger that the metadata node refers to.
     pub in_info: Option<LedgerId>,
-    /// Open for appends; the node names it.
+    /// The cursor ledger that is open for appends. The node refers to it.
     current: Option<Box<CursorLedger>>,
     next: Next,
     last_write_ms: u64,
-    /// Where a reset that is not written yet went: the next entry says so, and nothing else. (In a snapshot of several entries
-    /// what was acknowledged before would mix with what came after.)
+    /// Target of a reset that is not written yet. The next entry records only this position, because in a snapshot of
+    /// several entries, acknowledgements from before the reset would mix with later ones.
     reset: Option<Position>,
-    /// The next cursor ledger's first snapshot covers such a reset: without it the current one must not go on.
+    /// Whether the first snapshot of the next cursor ledger covers such a reset. If that snapshot fails, the current
+    /// ledger must not be continued.
     next_covers_reset: bool,
-    /// The next write has to be a whole snapshot: what is to be written is not in the changes.
+    /// Whether the next write must be a full snapshot, because the recorded changes are incomplete.
     whole: bool,
     /// The last attempt to create a ledger failed.
     lacks_ledger: bool,
 }
 
-/// How far the next cursor ledger is.
+/// Progress of the switch to the next cursor ledger, or of a write to the cursor's node.
 enum Next {
     NotNeeded,
     Creating,
-    /// Waits for the append in flight of the current one.
+    /// The new ledger exists, and is waiting for the current ledger's append in flight.
     Created(Box<CursorLedger>),
-    /// Its first snapshot is being written.
+    /// The first snapshot is being written to the new ledger.
     Snapshotting(Box<CursorLedger>),
-    /// The node is being changed to name it; until that is settled nothing else is tried, because the node may name it
-    /// already. `retry_at`: the last attempt failed.
+    /// The node is being changed to refer to the new ledger. Nothing else is tried until that is settled, because the
+    /// node may refer to it already. `retry_at` is set after a failed attempt.
     Installing {
         ledger: Box<CursorLedger>,
         info: Bytes,
         retry_at: Option<u64>,
     },
-    /// Something failed; try again then (monotonic milliseconds).
+    /// A step failed, and a new ledger is created at this time (monotonic milliseconds).
     RetryAt(u64),
-    /// No ledger can be had: the whole state goes into the node. What is there earns the receipts; `retry_at` as above.
+    /// No ledger can be created, so the whole state is written to the node, which completes the receipts in `tokens`.
+    /// `retry_at` is set after a failed attempt.
     InNode {
         info: Bytes,
         tokens: Vec<u64>,
         retry_at: Option<u64>,
     },
-    /// The node is to hold other properties, and says nothing else new; `retry_at` as above.
+    /// The node is being rewritten only to change the subscription's properties. `retry_at` is set after a failed
+    /// attempt.
     Renewing {
         info: Bytes,
         tokens: Vec<u64>,
         retry_at: Option<u64>,
     },
-    /// The whole state goes into the node; `retry_at` as above.
+    /// The cursor is closing, and its whole state is being written to the node. `retry_at` is set after a failed
+    /// attempt.
     Closing {
         info: Bytes,
         retry_at: Option<u64>,
     },
-    /// It is there.
+    /// The final state is in the node.
     Closed,
 }
 
@@ -159,7 +168,7 @@ impl Cursor {
         Cursor { name, acks, store, changes: Changes::default(), waiting: Vec::new() }
     }
 
-    /// Applies an acknowledgement; its receipt, if wanted, comes when it is durable.
+    /// Applies an acknowledgement. If `token` is given, its receipt follows when the acknowledgement is durable.
     pub(crate) fn ack(&mut self, ack: &Ack, token: Option<u64>, line: &Line, out: &mut Effects) {
         match ack {
             Ack::Individual { position, remaining } => self.acks.ack(*position, remaining, line, &mut self.changes),
@@ -195,17 +204,17 @@ impl Cursor {
         }
     }
 
-    /// Puts other numbers in the place of the original's `properties`.
+    /// Replaces Pulsar's numeric cursor `properties`.
     pub(crate) fn set_properties(&mut self, properties: Vec<LongProperty>, token: Option<u64>, out: &mut Effects) {
         if let Some(store) = &mut self.store {
             store.attached.properties = properties;
         }
-        // Every entry holds them, so any will do.
+        // Every entry holds the properties, so it is enough to trigger any write.
         self.changes.mark_delete = true;
         self.want_receipt(token, out);
     }
 
-    /// Puts others in the place of the subscription's properties.
+    /// Replaces the subscription's properties.
     pub(crate) fn set_subscription_properties(
         &mut self,
         properties: Vec<StringProperty>,
@@ -227,7 +236,7 @@ impl Cursor {
         self.changes = Changes { mark_delete: true, ..Changes::default() };
         if let Some(store) = &mut self.store {
             store.reset = Some(mark_delete);
-            // It may speak of acknowledgements that are taken back.
+            // Unknown fields may describe acknowledgements that the reset revokes.
             store.unknown.clear();
             store.attached.unknown.clear();
         }
@@ -237,13 +246,14 @@ impl Cursor {
     fn want_receipt(&mut self, token: Option<u64>, out: &mut Effects) {
         let Some(token) = token else { return };
         match &self.store {
-            // An acknowledgement that changed nothing may repeat one that is still in flight: it waits for that one.
+            // An acknowledgement that changed nothing may duplicate one that is still in flight, and must wait for that
+            // one.
             Some(store) if !self.changes.is_empty() || store.is_writing() => self.waiting.push(token),
             _ => out.push(Effect::AckDone { token, result: Ok(()) }),
         }
     }
 
-    /// Starts whatever can be started now. `work` collects what the managed ledger has to run.
+    /// Starts every write that is possible now. `work` collects the tasks that the managed ledger has to run.
     pub(crate) fn drive(
         &mut self,
         now: Now,
@@ -258,7 +268,8 @@ impl Cursor {
         };
         let lazily_due = !self.changes.is_empty()
             && now.monotonic_ms.saturating_sub(store.last_write_ms) >= config.lazy_cursor_interval.as_millis() as u64;
-        // A state that is in the node alone has to fit into it again; else a ledger takes it first.
+        // If the state is stored only in the node, it must fit there when the node is rewritten. Otherwise it moves to
+        // a ledger first.
         let renews = !store.renewals.is_empty();
         let may_renew = renews && (store.in_info.is_some() || fits_into_node(&self.acks, config));
         let wanted = !self.waiting.is_empty() || lazily_due || renews && !may_renew;
@@ -325,12 +336,12 @@ impl Cursor {
         }
     }
 
-    /// Remembers whether a ledger could be created. True: it could before.
+    /// Records whether a ledger could be created. Returns true unless the previous attempt had failed.
     pub(crate) fn note_creation(&mut self, created: bool) -> bool {
         self.store.as_mut().is_some_and(|store| !std::mem::replace(&mut store.lacks_ledger, !created))
     }
 
-    /// The cursor ledger asked for was created, or not.
+    /// Handles the result of creating a cursor ledger. `created` is `None` on failure.
     pub(crate) fn ledger_created(
         &mut self,
         now: Now,
@@ -341,7 +352,8 @@ impl Cursor {
         let Some(store) = &mut self.store else { return };
         match (std::mem::replace(&mut store.next, Next::NotNeeded), created) {
             (Next::Creating, Some(appender)) => store.next = Next::Created(CursorLedger::new(appender, now)),
-            // The ledger that is there takes what comes, too; it is only due to be replaced.
+            // Retry later if the current ledger still accepts appends and is merely due for rollover, or if the state
+            // is too large for the node.
             (Next::Creating, None) if store.current.is_some() || !fits_into_node(&self.acks, config) => {
                 store.next = Next::RetryAt(now.monotonic_ms + RETRY_MS);
             }
@@ -354,7 +366,7 @@ impl Cursor {
                 store.whole = false;
                 store.last_write_ms = now.monotonic_ms;
             }
-            // Closed or failed meanwhile: nobody needs it.
+            // The cursor was closed or failed in the meantime, so the new ledger is not needed.
             (other, created) => {
                 store.next = other;
                 work.extend(created.map(|appender| CursorWork::DeleteLedger(appender.ledger())));
@@ -362,7 +374,7 @@ impl Cursor {
         }
     }
 
-    /// Whether a change of its node is on its way.
+    /// Returns whether a write to the cursor's node is in flight.
     pub(crate) fn is_changing_its_node(&self) -> bool {
         let next = self.store.as_ref().map(|store| &store.next);
         matches!(
@@ -376,7 +388,7 @@ impl Cursor {
         )
     }
 
-    /// Time passed.
+    /// Runs the timers of the current cursor ledger.
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
         if let Some(current) = self.store.as_mut().and_then(|store| store.current.as_mut()) {
             current.appender.tick(now, out);
@@ -389,7 +401,7 @@ impl Cursor {
         }
     }
 
-    /// Whether an answer about `ledger` belongs to this cursor.
+    /// Returns whether a response for `ledger` belongs to this cursor.
     pub(crate) fn writes_to(&self, ledger: LedgerId) -> bool {
         let Some(store) = &self.store else { return false };
         let next = match &store.next {
@@ -416,7 +428,7 @@ impl Cursor {
                     let Next::Snapshotting(mut next) = std::mem::replace(&mut store.next, Next::NotNeeded) else {
                         return;
                     };
-                    // Confirmed when the node names this ledger, not before.
+                    // The receipts are confirmed only once the node refers to this ledger.
                     next.in_flight = Some(InFlight { last: EntryId::NONE, tokens });
                     store.next = Next::Installing { ledger: next, info: info.clone(), retry_at: None };
                     work.push(CursorWork::PutInfo(info));
@@ -434,7 +446,8 @@ impl Cursor {
             Progress::Going => {}
             Progress::Durable(tokens) => confirm(tokens, out),
             Progress::Failed(tokens) => {
-                // The ledger takes no more appends. The next one starts with a snapshot, which covers what failed here.
+                // The ledger accepts no more appends. The next one starts with a snapshot, which covers the failed
+                // changes.
                 store.current = None;
                 self.waiting.splice(0..0, tokens);
                 self.changes.mark_delete = true;
@@ -445,7 +458,7 @@ impl Cursor {
         }
     }
 
-    /// The node was changed as asked for (by an install or a close), or not.
+    /// Handles the result of a write to the cursor's node. `version` is the node's new version, or `None` on failure.
     pub(crate) fn info_put(&mut self, now: Now, version: Option<i64>, out: &mut Effects, work: &mut Vec<CursorWork>) {
         let Some(store) = &mut self.store else { return };
         match (std::mem::replace(&mut store.next, Next::NotNeeded), version) {
@@ -493,7 +506,7 @@ impl Cursor {
         let Some(store) = &mut self.store else { return };
         store.next = Next::RetryAt(now.monotonic_ms + RETRY_MS);
         self.waiting.splice(0..0, tokens);
-        // What the failed snapshot covered is in no ledger that counts.
+        // The changes that the failed snapshot covered are not in any ledger that the node refers to.
         self.changes.mark_delete = true;
         store.whole = true;
         if std::mem::take(&mut store.next_covers_reset) {
@@ -502,9 +515,10 @@ impl Cursor {
         work.extend(useless.map(CursorWork::DeleteLedger));
     }
 
-    /// Starts the clean close if nothing is in flight; `false`: ask again after the next event.
+    /// Advances a clean close, which starts once nothing is in flight. Returns `false` if the caller must call it again
+    /// after the next event.
     ///
-    /// A cursor with few ranges goes into its node, one with many ends its ledger with a snapshot.
+    /// A cursor with few ranges is written to its node. One with many ends its ledger with a snapshot.
     pub(crate) fn close(
         &mut self,
         now: Now,
@@ -537,7 +551,7 @@ impl Cursor {
                         store.reset = None;
                         store.whole = false;
                     }
-                    // There is no place for it: what had no receipt is repeated to consumers.
+                    // The state cannot be stored anywhere. Messages acknowledged without a receipt will be redelivered.
                     None if store.lacks_ledger => {
                         self.waiting = tokens;
                         return true;
@@ -557,7 +571,7 @@ impl Cursor {
         self.store.as_ref().is_none_or(|store| matches!(store.next, Next::Closed))
     }
 
-    /// All receipts still waited for, for when they will never come.
+    /// Removes and returns the tokens of all pending receipts, so that the caller can fail them.
     pub(crate) fn take_tokens(&mut self) -> Vec<u64> {
         let mut tokens = Vec::new();
         if let Some(store) = &mut self.store {
@@ -576,7 +590,7 @@ impl Cursor {
         tokens
     }
 
-    /// All ledgers that go when the cursor is deleted.
+    /// Returns the ledgers that must be deleted with the cursor.
     pub(crate) fn ledgers(&self) -> Vec<LedgerId> {
         let Some(store) = &self.store else { return Vec::new() };
         let next = match &store.next {
@@ -589,7 +603,7 @@ impl Cursor {
     }
 }
 
-/// Whether the node may hold all of it: few ranges and partly acknowledged batches.
+/// Returns whether there are few enough ranges and partly acknowledged batches to store the state in the node.
 fn fits_into_node(acks: &Acks, config: &ManagedLedgerConfig) -> bool {
     let holes = acks.count_ranges(config.max_ranges_in_metadata + 1) + acks.partial().len();
     holes <= config.max_ranges_in_metadata
@@ -600,7 +614,7 @@ fn confirm(tokens: Vec<u64>, out: &mut Effects) {
 }
 
 impl Store {
-    /// A cursor whose node says `info`, and what is unknown of it.
+    /// Creates the state for a cursor whose node holds `info` and the unrecognized protobuf fields `unknown`.
     pub(crate) fn new(info: &ManagedCursorInfo, unknown: Vec<u8>, info_version: i64) -> Store {
         Store {
             info_version,
@@ -623,7 +637,7 @@ impl Store {
         State { acks, attached: &self.attached, changes, reset: self.reset, whole: self.whole }
     }
 
-    /// Takes over what the last entry of the cursor ledger says.
+    /// Adopts the properties and unknown fields of the cursor ledger's last entry.
     pub(crate) fn set_attached(&mut self, attached: Attached) {
         self.attached = attached;
     }
@@ -645,7 +659,7 @@ impl Store {
         }
     }
 
-    /// As the node holds it.
+    /// Encodes `info` and the preserved unknown fields as the value of the node.
     fn value_of(&self, info: &ManagedCursorInfo) -> Bytes {
         MANAGED_CURSOR_INFO.with_unknown(info.encode_to_vec(), &self.unknown).into()
     }
@@ -660,7 +674,7 @@ impl Store {
     }
 }
 
-/// The first node of a new cursor.
+/// Returns the initial content of a new cursor's node.
 pub(crate) fn first_info(cursor: &NewCursor, mark_delete: Position, now: Now) -> ManagedCursorInfo {
     let long = |(name, value): &(String, i64)| LongProperty { name: name.clone(), value: *value };
     let string = |(name, value): &(String, String)| StringProperty { name: name.clone(), value: value.clone() };

@@ -1,4 +1,4 @@
-//! The ledger of one cursor: snapshots and deltas, written and put together again.
+//! The ledger of one cursor: writes its state as snapshots and deltas, and replays them.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
@@ -14,13 +14,13 @@ use crate::portions::Portion;
 use crate::position::Position;
 use crate::unknown::POSITION_INFO;
 
-/// A cursor ledger that we write.
+/// A cursor ledger that is open for writing.
 pub(crate) struct CursorLedger {
     pub appender: Appender,
     opened_ms: u64,
     pub(crate) opened_unix_ms: u64,
     entries: u64,
-    /// Of those, the entries of its first snapshot.
+    /// Number of entries of the ledger's first snapshot.
     opening: u64,
     /// Entry where the last complete snapshot begins.
     snapshot: i64,
@@ -29,11 +29,11 @@ pub(crate) struct CursorLedger {
     pub in_flight: Option<InFlight>,
 }
 
-/// What every entry holds beside the position.
+/// The fields that every entry repeats in addition to the acknowledgement state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Attached {
     pub properties: Vec<LongProperty>,
-    /// What another version wrote into the last entry, see [`unknown`](crate::unknown).
+    /// Protobuf fields that another version wrote into the last entry; see [`unknown`](crate::unknown).
     pub unknown: Vec<u8>,
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct InFlight {
     pub tokens: Vec<u64>,
 }
 
-/// What an answer means for the append in flight.
+/// The state of the append in flight after a response.
 pub(crate) enum Progress {
     Going,
     Durable(Vec<u64>),
@@ -67,7 +67,7 @@ impl CursorLedger {
 
     pub(crate) fn is_full(&self, now: Now, config: &ManagedLedgerConfig) -> bool {
         let age_ms = now.monotonic_ms.saturating_sub(self.opened_ms);
-        // The snapshot it began with does not count: one that is larger than the limit would roll for ever.
+        // The first snapshot does not count, or one larger than the limit would cause endless rollovers.
         let since = self.entries - self.opening;
         let max_bytes = config.max_cursor_ledger_bytes + (2 * DELTAS * self.snapshot_bytes) as u64;
         since >= config.max_entries_per_cursor_ledger
@@ -75,9 +75,9 @@ impl CursorLedger {
             || age_ms >= config.cursor_rollover_time.as_millis() as u64 && since > 0
     }
 
-    /// Appends the state. As long as it fits into one entry it is whole there, because the original knows no entry but the last.
-    /// What is larger goes on in deltas from snapshots of several entries, and the original finds as much of it, from the oldest
-    /// on, as it would have stored itself.
+    /// Appends the cursor's state. A state that fits into one entry is written there in full, because Pulsar reads only
+    /// the last entry. A larger state is written as snapshots of several entries followed by deltas. In their last
+    /// entry Pulsar finds the oldest ranges, as many as it would have stored itself.
     pub(crate) fn append_state(
         &mut self,
         state: &State<'_>,
@@ -97,7 +97,7 @@ impl CursorLedger {
             self.append_parts(oldest, parts.map(|(part, _)| part), attached, owner, out);
         } else {
             if let Some(mark_delete) = state.reset {
-                // Where a reset went, and nothing else: what was acknowledged before must not mix with what came after.
+                // Write only the target of the reset, so that earlier acknowledgements cannot mix with later ones.
                 self.snapshot = self.entries as i64;
                 self.snapshot_bytes = self.append(&at(mark_delete, &attached.properties), attached, owner, out);
                 self.delta_bytes = 0;
@@ -111,14 +111,14 @@ impl CursorLedger {
         self.in_flight = Some(InFlight { last: EntryId(self.entries as i64 - 1), tokens });
     }
 
-    /// Whoever replays the ledger reads no more than a few times what is in it.
+    /// Returns whether a new snapshot is needed. This bounds a replay to a multiple of the size of the state.
     fn must_be_whole(&self, state: &State<'_>) -> bool {
         let is_due = state.whole || self.delta_bytes >= DELTAS * self.snapshot_bytes;
         self.entries == 0 || state.reset.is_none() && is_due
     }
 
-    /// A snapshot of several entries. All but the last refer to the snapshot before, so that nothing is lost when the rest is. The
-    /// last one has the oldest.
+    /// Appends a snapshot of several entries. All but the last refer to the previous snapshot, so that nothing is lost
+    /// if the rest is never written. The last entry holds the oldest ranges.
     fn append_parts(
         &mut self,
         oldest: PositionInfo,
@@ -159,19 +159,19 @@ impl CursorLedger {
     }
 }
 
-/// What a cursor ledger is to say next.
+/// The state to write to a cursor ledger next.
 pub(crate) struct State<'a> {
     pub acks: &'a Acks,
     pub attached: &'a Attached,
-    /// Since the entry before.
+    /// The changes since the previous entry.
     pub changes: &'a Changes,
-    /// The changes began with a reset to there.
+    /// The target of the reset with which the changes began, if any.
     pub reset: Option<Position>,
-    /// The changes do not say it all.
+    /// Whether the changes are incomplete, so that a full snapshot is needed.
     pub whole: bool,
 }
 
-/// A new snapshot is due when so many times its bytes have been written since.
+/// A new snapshot is due when the deltas since the last one add up to this many times its size.
 const DELTAS: usize = 8;
 
 impl Changes {
@@ -197,8 +197,8 @@ fn at(mark_delete: Position, properties: &[LongProperty]) -> PositionInfo {
     }
 }
 
-/// What is acknowledged beyond the mark-delete position, oldest first, as entries with so many ranges and batches each; and whether it
-/// is the last one.
+/// Splits the acknowledgements after the mark-delete position, oldest first, into entries of about `max_ranges` ranges
+/// and batches each. The flag marks the last entry.
 fn parts(acks: &Acks, properties: &[LongProperty], max_ranges: usize) -> impl Iterator<Item = (PositionInfo, bool)> {
     let (mut portions, mut partial) = (acks.portions(max_ranges), acks.partial().map(partial_info).peekable());
     let mut is_last = false;
@@ -215,18 +215,18 @@ fn parts(acks: &Acks, properties: &[LongProperty], max_ranges: usize) -> impl It
     })
 }
 
-/// Puts a cursor together from the entries of its ledger: the last one first, the others in any order.
+/// Rebuilds a cursor from the entries of its ledger: the last entry first, then the others in any order.
 pub(crate) struct Replay<'a> {
     line: &'a Line,
     acks: Acks,
-    /// The first entry needed.
+    /// Id of the first entry that the replay needs.
     pub begins_at: i64,
-    /// To the last entry.
+    /// The properties and unknown fields of the last entry.
     attached: Attached,
 }
 
 impl<'a> Replay<'a> {
-    /// The last entry of the ledger.
+    /// Starts the replay with the ledger's last entry, whose id is `entry`.
     pub(crate) fn new(entry: i64, last: &[u8], line: &'a Line) -> Result<Replay<'a>, DecodeError> {
         let info = PositionInfo::decode(last)?;
         let mut replay = Replay {
@@ -239,7 +239,7 @@ impl<'a> Replay<'a> {
         Ok(replay)
     }
 
-    /// An entry between [`Replay::begins_at`] and the last one.
+    /// Applies an entry between [`Replay::begins_at`] and the last one.
     pub(crate) fn add(&mut self, info: &PositionInfo) {
         let stored = Stored {
             ranges: &info.individual_deleted_messages,
@@ -253,14 +253,14 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// The state, and what was attached to the last entry.
+    /// Returns the acknowledgements, and the properties and unknown fields of the last entry.
     pub(crate) fn finish(mut self) -> (Acks, Attached) {
         self.acks.settle(self.line);
         (self.acks, self.attached)
     }
 }
 
-/// The state as a node without a ledger says.
+/// Returns the acknowledgements stored in a cursor's node, for a cursor without a usable ledger.
 pub(crate) fn acks_of_info(info: &ManagedCursorInfo, line: &Line) -> Acks {
     let start = line.start();
     let mut acks = Acks::new(Position::new(

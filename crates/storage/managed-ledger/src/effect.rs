@@ -1,4 +1,4 @@
-//! What goes into a managed ledger (commands, events) and what comes out (effects).
+//! The inputs of a managed ledger (commands and events), its outputs (effects), and its errors.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use crate::find::Scanned;
 use crate::position::Position;
 use crate::task::{Task, TaskResult};
 
-/// The clock, as the shell read it at the start of its turn.
+/// The current time, as the driver read it at the start of its loop iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Now {
-    /// Wall clock, Unix milliseconds. Goes into what is stored; may jump.
+    /// Wall clock time in Unix milliseconds. It is used for stored timestamps, and may jump.
     pub unix_ms: u64,
-    /// Milliseconds of a monotonic clock with any origin. Measures intervals.
+    /// Milliseconds of a monotonic clock with an arbitrary origin. It is used to measure intervals.
     pub monotonic_ms: u64,
-    /// The same clock, finer: for what is shown, not for decisions.
+    /// The same monotonic clock in microseconds. It is used for statistics, not for decisions.
     pub monotonic_us: u64,
 }
 
@@ -30,45 +30,46 @@ pub struct NewEntry {
     pub payload: Bytes,
     /// CRC32C over all of `payload`.
     pub payload_crc: u32,
-    /// Messages in the entry, at least 1; the index moves on by as many.
+    /// Number of messages in the entry, at least 1. The message index advances by this number.
     pub messages: u32,
-    /// Comes back in [`Effect::Added`] or [`Effect::AddFailed`].
+    /// The caller's identifier of the add, returned in [`Effect::Added`] or [`Effect::AddFailed`].
     pub token: u64,
 }
 
-/// Something the core waits for.
+/// The completion of an effect that the state machine is waiting for.
 #[derive(Debug)]
 pub enum Event {
-    /// A bookie answered an [`Effect::Append`]. Many at once: [`ManagedLedger::appended`](crate::ManagedLedger::appended).
+    /// A bookie responded to an [`Effect::Append`]. [`ManagedLedger::appended`](crate::ManagedLedger::appended) takes
+    /// many responses at once.
     Appended(AddDone),
-    /// A task of an [`Effect::Run`] came to its end.
+    /// The task of an [`Effect::Run`] has finished.
     Finished(TaskResult),
 }
 
-/// What the shell has to do, in this order.
+/// An action that the driver must perform. Effects must be performed in order.
 #[derive(Debug)]
 pub enum Effect {
-    /// Give this to the bookie; the answer comes back as [`Event::Appended`].
+    /// Send the add to the bookie, and feed the response back as [`Event::Appended`].
     Append {
         bookie: Arc<dyn BookieAccess>,
         op: AddOp,
     },
-    /// Run this at the side (`task.run(&context).await`); the result comes back as [`Event::Finished`].
+    /// Run the task in the background (`task.run(&context).await`), and feed the result back as [`Event::Finished`].
     /// Tasks of one managed ledger may run concurrently.
     Run(Task),
-    /// The entry is durable and confirmed. In the order of the adds.
+    /// The entry is durable and confirmed. Results are reported in the order of the adds.
     Added {
         token: u64,
         position: Position,
         /// Index of the entry's last message.
         index: u64,
     },
-    /// In the order of the adds, too.
+    /// The add failed, or its outcome is unknown. Results are reported in the order of the adds.
     AddFailed {
         token: u64,
         error: AddError,
     },
-    /// The acknowledgement (or reset) with this token is durable, or will never be.
+    /// The acknowledgement, reset or other change with this token is durable, or has failed for good.
     AckDone {
         token: u64,
         result: Result<(), CursorError>,
@@ -87,8 +88,8 @@ pub enum Effect {
         from: Position,
         result: Result<Vec<Entry>, ReadError>,
     },
-    /// Answers [`ManagedLedger::find_published`](crate::ManagedLedger::find_published): the last entry published earlier;
-    /// `None`: there is none.
+    /// Answers [`ManagedLedger::find_published`](crate::ManagedLedger::find_published) with the last entry published
+    /// before the given time, or `None` if there is none.
     Found {
         token: u64,
         result: Result<Option<Position>, ReadError>,
@@ -98,19 +99,21 @@ pub enum Effect {
         token: u64,
         result: Result<Scanned, ReadError>,
     },
-    /// [`ManagedLedger::last_confirmed`](crate::ManagedLedger::last_confirmed) moved: readers at the end may go on.
+    /// [`ManagedLedger::last_confirmed`](crate::ManagedLedger::last_confirmed) has advanced, so tailing readers can
+    /// continue.
     NewEntries,
-    /// A write failed: adds fail until [`Effect::WritesResumed`]. Disconnect the producers, so that they resend in order.
+    /// A write failed, and adds fail until [`Effect::WritesResumed`]. Disconnect the producers, so that they resend in
+    /// order.
     WritesInterrupted {
         cause: BookieError,
     },
     WritesResumed,
-    /// Somebody else owns this managed ledger now, or its metadata is beyond understanding. Nothing will be added or
-    /// acknowledged any more: drop it (a close would not write either).
+    /// Another broker now owns this managed ledger, or its metadata is inconsistent. It accepts no more adds or
+    /// acknowledgements, so drop it; closing it would not write anything.
     Fenced {
         reason: String,
     },
-    /// Answers [`ManagedLedger::terminate`](crate::ManagedLedger::terminate) with the last entry there will ever be.
+    /// Answers [`ManagedLedger::terminate`](crate::ManagedLedger::terminate) with the position of the final entry.
     Terminated {
         token: u64,
         result: Result<Position, CloseError>,
@@ -122,25 +125,27 @@ pub enum Effect {
     },
 }
 
-/// The effects of one turn, in order.
+/// The effects of one loop iteration, in order.
 pub type Effects = Vec<Effect>;
 
-/// A cursor of one open managed ledger; not stored.
+/// Identifies a cursor within one open managed ledger. The id is not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CursorId(pub u64);
 
+/// Why an add was not confirmed. Only `OutcomeUnknown` means that the entry may be stored.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum AddError {
-    /// The entry may or may not be found later.
+    /// The entry may or may not have been stored.
     #[error("outcome unknown: the ledger's write failed")]
     OutcomeUnknown(#[source] BookieError),
-    /// The bookie refused the entry, or one before it. Try again later.
+    /// The bookie rejected this entry or an earlier one. A later retry can succeed.
     #[error("nothing was written")]
     NotWritten(#[source] BookieError),
-    /// Nothing was written. Try again later.
+    /// The managed ledger is recovering from a failed write. Nothing was written, and a later retry can succeed.
     #[error("nothing was written: a write before it failed, and writing has not resumed")]
     Recovering(#[source] BookieError),
-    /// Entries that had been sent to a bookie fail with [`AddError::OutcomeUnknown`] instead.
+    /// Another broker owns the managed ledger. Entries that were already sent to a bookie fail with
+    /// [`AddError::OutcomeUnknown`] instead.
     #[error("the managed ledger has another owner: {reason}")]
     Fenced { reason: String },
     #[error("the managed ledger is terminated")]
@@ -150,10 +155,10 @@ pub enum AddError {
 }
 
 impl AddError {
-    /// Of entries in a ledger that takes no more of them, because the first of them met this.
+    /// Returns the error for the pending entries of a failed ledger, given the error that the first of them met.
     pub(crate) fn of(cause: BookieError) -> AddError {
         match cause.remedy() {
-            // Perhaps written, or perhaps somebody else's recovery finds it.
+            // The entry may have been written, or another client's recovery may find it.
             Remedy::OutcomeUnknown => AddError::OutcomeUnknown(cause),
             _ if matches!(cause, BookieError::Fenced { .. }) => AddError::OutcomeUnknown(cause),
             Remedy::RetryHere | Remedy::RetryElsewhere | Remedy::GiveUp => AddError::NotWritten(cause),
@@ -161,6 +166,7 @@ impl AddError {
     }
 }
 
+/// Why an operation on a cursor, or a change of the managed ledger's metadata, failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CursorError {
     #[error("there is already a cursor `{name}`")]
@@ -171,7 +177,7 @@ pub enum CursorError {
     Fenced { reason: String },
     #[error("the managed ledger is closed")]
     Closed,
-    /// Such an entry does not exist yet.
+    /// The acknowledged entry does not exist yet.
     #[error("cannot acknowledge {position}: it is beyond the last confirmed entry")]
     BeyondEnd { position: Position },
     /// The change may have been stored.
@@ -183,6 +189,7 @@ pub enum CursorError {
     },
 }
 
+/// Why entries could not be read. [`ReadError::lost`] says whether a retry is pointless.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
     #[error("cannot read ledger {ledger}")]
@@ -191,22 +198,22 @@ pub enum ReadError {
         #[source]
         source: LedgerError,
     },
-    /// The bookie answered without an entry.
-    #[error("ledger {ledger} gave nothing where an entry was confirmed")]
+    /// The bookie responded without any entry.
+    #[error("ledger {ledger} returned no data for a confirmed entry")]
     Nothing { ledger: LedgerId },
 }
 
-/// What a read says is gone for good.
+/// The extent of permanent data loss that a read error indicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lost {
-    /// The entry at which it began.
+    /// The first entry of the read is lost.
     Entry,
-    /// All of its ledger.
+    /// The whole ledger is lost.
     Ledger,
 }
 
 impl ReadError {
-    /// `None`: the entry may be read later.
+    /// Returns what is permanently lost, or `None` if a later read may succeed.
     #[must_use]
     pub fn lost(&self) -> Option<Lost> {
         match self {
@@ -216,23 +223,24 @@ impl ReadError {
     }
 }
 
-/// What an error of a ledger says is gone for good.
+/// Returns what is permanently lost according to a ledger error.
 pub(crate) fn lost(error: &LedgerError) -> Option<Lost> {
     match error {
         LedgerError::NotFound { .. } => Some(Lost::Ledger),
-        // What a bookie says of a whole ledger others may know better about the next entry.
+        // Even if one bookie lacks the whole ledger, other bookies may have the next entry.
         error if error.is_loss() || error.proves_absence() => Some(Lost::Entry),
         _ => None,
     }
 }
 
+/// Why closing or terminating a managed ledger failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CloseError {
     #[error("the managed ledger has another owner: {reason}")]
     Fenced { reason: String },
     #[error("cannot close the managed ledger: {reason}; its next owner recovers it")]
     Unclean { reason: String },
-    /// It is being closed: whoever opens it next has to be asked again.
+    /// The managed ledger is closed or closing. The request must be repeated after it has been opened again.
     #[error("the managed ledger is closed")]
     Closed,
 }

@@ -10,13 +10,14 @@ use crate::position::Position;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub position: Position,
-    /// As stored: broker entry metadata (if any), then the client's block.
+    /// The stored bytes: broker entry metadata, if any, followed by the client's block.
     pub data: Bytes,
-    /// Of `data`.
+    /// The header fields parsed from `data`.
     pub facts: EntryFacts,
 }
 
 impl Entry {
+    /// Creates an entry from its stored bytes, and parses its `facts`.
     #[must_use]
     pub fn new(position: Position, data: Bytes) -> Entry {
         Entry { position, facts: EntryFacts::of(&data), data }
@@ -28,7 +29,7 @@ impl Entry {
         self.data.slice(self.facts.block_at as usize..)
     }
 
-    /// The broker entry metadata, if the entry has any (that can be read).
+    /// Returns the broker entry metadata, or `None` if it is absent or cannot be decoded.
     #[must_use]
     pub fn broker_metadata(&self) -> Option<BrokerEntryMetadata> {
         entry_metadata::peek(&self.data).ok().flatten()

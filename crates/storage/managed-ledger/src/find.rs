@@ -1,4 +1,4 @@
-//! Looking through entries at the side: finding one by when it was published, and counting what they hold.
+//! Background searches that read entries: finding an entry by publish time, and counting messages.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 
@@ -7,19 +7,19 @@ use crate::position::Position;
 use crate::task::{self, Context};
 use ledger::LedgerError;
 
-/// Confirmed entries, laid end to end and numbered from 0, as they were when looking began.
+/// The confirmed entries that a search covers, numbered consecutively from 0, as of the start of the search.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Span {
     parts: Vec<Stretch>,
     len: u64,
 }
 
-/// Neighbours in one ledger.
+/// A run of consecutive entries in one ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stretch {
     ledger: LedgerId,
     first: i64,
-    /// Of `first`.
+    /// The number of entry `first` within the span.
     number: u64,
 }
 
@@ -32,7 +32,7 @@ impl Span {
         }
     }
 
-    /// Without the entries before `start`.
+    /// Returns the span without the entries before `start`.
     pub(crate) fn beginning_at(&self, start: Position) -> Span {
         let mut rest = Span::default();
         for (index, part) in self.parts.iter().enumerate().filter(|(_, part)| part.ledger >= start.ledger) {
@@ -43,7 +43,7 @@ impl Span {
         rest
     }
 
-    /// Where entry `number` lies.
+    /// Returns the position of the entry with this number.
     fn at(&self, number: u64) -> Position {
         let after = self.parts.partition_point(|part| part.number <= number);
         let part = self.parts[after - 1];
@@ -55,10 +55,10 @@ impl Span {
     }
 }
 
-/// How many of `0..len` come first for which `earlier` says yes, if all of these lie before all others. If not, an end of some
-/// run of them: a publisher's clock may go back.
+/// Binary search for the length of the prefix of `0..len` for which `earlier` is true. If the predicate is not
+/// monotonic, because a producer's clock went back, the result is the end of some run of true values.
 ///
-/// Looks at both ends first, because most who ask want everything or nothing.
+/// Both ends are checked first, because most searches match everything or nothing.
 async fn partition<E>(len: u64, mut earlier: impl AsyncFnMut(u64) -> Result<bool, E>) -> Result<u64, E> {
     if len == 0 || !earlier(0).await? {
         return Ok(0);
@@ -78,16 +78,17 @@ async fn partition<E>(len: u64, mut earlier: impl AsyncFnMut(u64) -> Result<bool
     Ok(at)
 }
 
-/// The last entry of the span that was published before `time_ms`, as far as entries lie in the order of their times.
+/// Returns the last entry of the span that was published before `time_ms`, assuming that entries are ordered by publish
+/// time.
 ///
-/// An entry that says no time counts as published later: it is rather read once too often.
+/// An entry without a publish time counts as later, because reading it again is safer than skipping it.
 pub(crate) async fn last_published_before(
     context: &Context,
     span: &Span,
     time_ms: u64,
 ) -> Result<Option<Position>, (Position, LedgerError)> {
     let earlier = async |number| {
-        // An entry that is lost is as old as the one behind it.
+        // A lost entry counts as having the publish time of the next readable one.
         for number in number..span.len {
             let at = span.at(number);
             match task::read(context, at.ledger, at.entry, at.entry, 0).await {
@@ -105,18 +106,18 @@ pub(crate) async fn last_published_before(
     Ok(count.checked_sub(1).map(|last| span.at(last)))
 }
 
-/// What entries hold, counted by reading them.
+/// The entry and message counts found by a scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scanned {
     pub entries: u64,
     pub messages: u64,
     pub first: Option<Position>,
     pub last: Option<Position>,
-    /// There are more than were to be counted.
+    /// Whether the scan stopped at its entry limit before reaching the end.
     pub aborted: bool,
 }
 
-/// Counts the span's first `max_entries`.
+/// Reads the first `max_entries` entries of the span and counts their messages.
 pub(crate) async fn scan(
     context: &Context,
     span: &Span,
@@ -132,7 +133,7 @@ pub(crate) async fn scan(
             let at = Position { ledger: part.ledger, entry: EntryId(next) };
             let read = task::read(context, part.ledger, at.entry, EntryId(end - 1), read_bytes).await;
             let entries = match read {
-                // Nobody knows what it held: it counts as one message.
+                // The content of a lost entry is unknown, so it counts as one message.
                 Err(error) if effect::lost(&error) == Some(Lost::Entry) => {
                     scanned.entries += 1;
                     scanned.messages += 1;
@@ -192,10 +193,10 @@ mod tests {
             times.sort_unstable();
             let (found, looks) = count_before(&times, time);
             prop_assert_eq!(found as usize, times.iter().filter(|other| **other < time).count());
-            prop_assert!(looks <= 2 + 8, "{} looks at {} entries", looks, times.len());
+            prop_assert!(looks <= 2 + 8, "{} probes for {} entries", looks, times.len());
         }
 
-        /// Whatever the clocks did: the entry before is earlier, the one there is not.
+        /// Even with unordered times, the entry before the result is earlier and the entry at the result is not.
         #[test]
         fn finds_an_edge_in_disorder(times in prop::collection::vec(0u64..60, 0..200), time in 0u64..61) {
             let (found, _) = count_before(&times, time);

@@ -1,14 +1,15 @@
-//! The original's `MLDataFormats` (proto2), by hand: what lies in `/managed-ledgers/…` and in cursor ledgers.
+//! Pulsar's `MLDataFormats` (proto2), written by hand: the content of `/managed-ledgers/…` and of cursor ledgers.
 //!
-//! These types are wire formats and nothing else; the cores convert from and to them at the edges. Two fields are ours:
-//! [`PositionInfo::delta`] and [`ManagedCursorInfo::version`], numbered where the original does not look (proto2 skips unknown fields).
+//! These types are only storage formats; the state machines convert from and to them at their boundaries. Two fields
+//! are specific to Hulse: [`PositionInfo::delta`] and [`ManagedCursorInfo::version`]. They use field numbers that
+//! Pulsar does not, and proto2 skips unknown fields.
 
 use prost::Message;
 
 /// Value of `/managed-ledgers/<name>`.
 #[derive(Clone, PartialEq, Message)]
 pub struct ManagedLedgerInfo {
-    /// Oldest first; the last one is the open ledger (no `entries`, no `size`), unless the topic is terminated.
+    /// The ledgers, oldest first. The last one is open (it has no `entries` or `size`), unless the topic is terminated.
     #[prost(message, repeated, tag = "1")]
     pub ledger_info: Vec<LedgerInfo>,
     #[prost(message, optional, tag = "2")]
@@ -27,13 +28,14 @@ pub struct LedgerInfo {
     /// Bytes of all entries.
     #[prost(int64, optional, tag = "3")]
     pub size: Option<i64>,
-    /// When it was closed, in Unix milliseconds; 0 while it is open.
+    /// When the ledger was closed, in Unix milliseconds; 0 while it is open.
     #[prost(int64, optional, tag = "4")]
     pub timestamp: Option<i64>,
     #[prost(message, optional, tag = "5")]
     pub offload_context: Option<OffloadContext>,
 }
 
+/// The state of a ledger's offload to tiered storage.
 #[derive(Clone, PartialEq, Message)]
 pub struct OffloadContext {
     #[prost(int64, optional, tag = "1")]
@@ -52,6 +54,7 @@ pub struct OffloadContext {
     pub offload_segment: Vec<OffloadSegment>,
 }
 
+/// One segment of a ledger that was offloaded to tiered storage.
 #[derive(Clone, PartialEq, Message)]
 pub struct OffloadSegment {
     #[prost(int64, optional, tag = "1")]
@@ -70,6 +73,7 @@ pub struct OffloadSegment {
     pub driver_metadata: Option<OffloadDriverMetadata>,
 }
 
+/// The tiered storage driver that offloaded a ledger, and its settings.
 #[derive(Clone, PartialEq, Message)]
 pub struct OffloadDriverMetadata {
     #[prost(string, required, tag = "1")]
@@ -78,6 +82,7 @@ pub struct OffloadDriverMetadata {
     pub properties: Vec<KeyValue>,
 }
 
+/// A string property of a managed ledger or an offload driver.
 #[derive(Clone, PartialEq, Message)]
 pub struct KeyValue {
     #[prost(string, required, tag = "1")]
@@ -89,7 +94,7 @@ pub struct KeyValue {
 /// Value of `/managed-ledgers/<name>/<cursor>`.
 #[derive(Clone, PartialEq, Message)]
 pub struct ManagedCursorInfo {
-    /// -1: there is no cursor ledger and this message is the whole truth.
+    /// Id of the cursor ledger, or -1 if there is none and this message holds the whole state.
     #[prost(int64, required, tag = "1")]
     pub cursors_ledger_id: i64,
     #[prost(int64, optional, tag = "2")]
@@ -100,15 +105,16 @@ pub struct ManagedCursorInfo {
     pub individual_deleted_messages: Vec<MessageRange>,
     #[prost(message, repeated, tag = "5")]
     pub properties: Vec<LongProperty>,
-    /// Unix milliseconds. Deprecated, yet 4.0 still writes it.
+    /// When the cursor was last active, in Unix milliseconds. Deprecated, but Pulsar 4.0 still writes it.
     #[prost(int64, optional, tag = "6")]
     pub last_active: Option<i64>,
     #[prost(message, repeated, tag = "7")]
     pub batched_entry_deletion_index_info: Vec<BatchedEntryDeletionIndexInfo>,
     #[prost(message, repeated, tag = "8")]
     pub cursor_properties: Vec<StringProperty>,
-    /// Ours. The version that the node was to get by this write, where no cursor ledger tells the writer: an owner whose write
-    /// was overtaken must not take another's value for its own.
+    /// Specific to Hulse: the version that this write was meant to give the node. It is set when no cursor ledger id
+    /// identifies the writer, so that an owner whose write lost a race cannot mistake another owner's value for its
+    /// own.
     #[prost(int64, optional, tag = "48101")]
     pub version: Option<i64>,
 }
@@ -128,29 +134,30 @@ pub struct PositionInfo {
     pub batched_entry_deletion_index_info: Vec<BatchedEntryDeletionIndexInfo>,
     #[prost(message, repeated, tag = "6")]
     pub individual_deleted_message_ranges: Vec<LongListMap>,
-    /// Ours. Absent: this entry is a full snapshot, as the original writes it. Present: see [`CursorDelta`].
+    /// Specific to Hulse. If absent, this entry is a full snapshot as Pulsar writes it; otherwise see [`CursorDelta`].
     #[prost(message, optional, tag = "48101")]
     pub delta: Option<CursorDelta>,
 }
 
-/// What was acknowledged since the entry before this one of the same cursor ledger.
+/// The acknowledgements since the previous entry of the same cursor ledger.
 ///
-/// The state of a cursor is the union of the entries from [`CursorDelta::snapshot`] up to the last one, with the last
-/// one's mark-delete position. A reader that skips this field sees fewer acknowledgements: it redelivers, it never
-/// loses.
+/// The state of a cursor is the union of the entries from [`CursorDelta::snapshot`] to the last one, with the last
+/// one's mark-delete position. A reader that skips this field sees fewer acknowledgements, so it redelivers messages
+/// but never loses any.
 #[derive(Clone, PartialEq, Message)]
 pub struct CursorDelta {
     /// Entry id, in this cursor ledger, where the last complete snapshot begins.
     #[prost(int64, required, tag = "1")]
     pub snapshot: i64,
-    /// Triples: ledger id, first entry, last entry (inclusive), acknowledged since the entry before.
+    /// Ranges acknowledged since the previous entry, as triples of ledger id, first entry and last entry (inclusive).
     #[prost(int64, repeated, packed = "true", tag = "2")]
     pub acked: Vec<i64>,
-    /// Batches that became partly acknowledged, or more so.
+    /// Batches in which further messages were acknowledged.
     #[prost(message, repeated, tag = "3")]
     pub partial: Vec<BatchedEntryDeletionIndexInfo>,
 }
 
+/// A position inside another message.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct NestedPositionInfo {
     #[prost(int64, required, tag = "1")]
@@ -159,25 +166,28 @@ pub struct NestedPositionInfo {
     pub entry_id: i64,
 }
 
+/// A range of individually acknowledged entries.
 #[derive(Clone, PartialEq, Message)]
 pub struct MessageRange {
-    /// Exclusive.
+    /// The position before the range (exclusive bound).
     #[prost(message, required, tag = "1")]
     pub lower_endpoint: NestedPositionInfo,
-    /// Inclusive.
+    /// The last position of the range (inclusive bound).
     #[prost(message, required, tag = "2")]
     pub upper_endpoint: NestedPositionInfo,
 }
 
+/// The batch index acknowledgements of one partly acknowledged entry.
 #[derive(Clone, PartialEq, Message)]
 pub struct BatchedEntryDeletionIndexInfo {
     #[prost(message, required, tag = "1")]
     pub position: NestedPositionInfo,
-    /// Bit = 1: the message is not yet acknowledged. Missing words are zero.
+    /// A bit set in which 1 marks an unacknowledged message. Missing words are zero.
     #[prost(int64, repeated, packed = "false", tag = "2")]
     pub delete_set: Vec<i64>,
 }
 
+/// The acknowledged entries of ledger `key` as the words of a Java `BitSet`, in which bit `e` stands for entry `e`.
 #[derive(Clone, PartialEq, Message)]
 pub struct LongListMap {
     #[prost(int64, required, tag = "1")]
@@ -186,6 +196,7 @@ pub struct LongListMap {
     pub values: Vec<i64>,
 }
 
+/// A numeric property of a cursor.
 #[derive(Clone, PartialEq, Message)]
 pub struct LongProperty {
     #[prost(string, required, tag = "1")]
@@ -194,6 +205,7 @@ pub struct LongProperty {
     pub value: i64,
 }
 
+/// A property of a subscription.
 #[derive(Clone, PartialEq, Message)]
 pub struct StringProperty {
     #[prost(string, required, tag = "1")]
@@ -202,10 +214,11 @@ pub struct StringProperty {
     pub value: String,
 }
 
-/// A node compressed by the original starts with this (`managedLedgerInfoCompressionType` and its cursor twin).
+/// The first bytes of a node that Pulsar compressed (`managedLedgerInfoCompressionType` and the matching key for
+/// cursors).
 pub const COMPRESSED_MAGIC: [u8; 2] = [0x47, 0x78];
 
-/// Why a node of `/managed-ledgers` or a cursor ledger's entry cannot be understood.
+/// Why a node below `/managed-ledgers` or an entry of a cursor ledger cannot be decoded.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FormatError {
     #[error("the node is compressed (managedLedgerInfoCompressionType), which is not supported yet: set it to NONE")]
@@ -241,7 +254,7 @@ mod tests {
         LedgerInfo { ledger_id, timestamp: Some(0), ..LedgerInfo::default() }
     }
 
-    /// Bytes written by the original, 4.0.1.
+    /// The bytes were written by Pulsar 4.0.1.
     #[test]
     fn golden_bytes_of_the_original() {
         golden("0a0408052000", ManagedLedgerInfo { ledger_info: vec![open(5)], ..Default::default() });

@@ -1,4 +1,4 @@
-//! When a ledger is full, and which consumed ledgers go: pure decisions.
+//! Pure functions that decide when a ledger is rolled over and which consumed ledgers are trimmed.
 
 use std::time::Duration;
 
@@ -8,9 +8,8 @@ use crate::config::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime
 use crate::line::Line;
 use crate::position::Position;
 
-/// Whether the open ledger should make room for a new one. An empty one never does.
-///
-/// Full (entries, bytes or age) and, where a minimum age is set, older than that.
+/// Returns whether the open ledger should be rolled over. It must be non-empty, have reached a limit (entries, bytes or
+/// age), and be older than the minimum age, if one is set.
 pub(crate) fn rollover_is_due(config: &ManagedLedgerConfig, entries: u64, bytes: u64, age: Duration) -> bool {
     let too_old = !config.max_rollover_time.is_zero() && age >= config.max_rollover_time;
     let full = entries >= config.max_entries_per_ledger || bytes >= config.max_bytes_per_ledger || too_old;
@@ -18,11 +17,11 @@ pub(crate) fn rollover_is_due(config: &ManagedLedgerConfig, entries: u64, bytes:
     entries > 0 && full && old_enough
 }
 
-/// The ledgers to delete, oldest first. `slowest`: the mark-delete position of the slowest durable cursor, `None` if there
-/// is no durable cursor. The last ledger never goes.
+/// Returns the ledgers to delete, oldest first. `slowest` is the mark-delete position of the slowest durable cursor, or
+/// `None` if there is no durable cursor. The last ledger is never deleted.
 ///
-/// Walks over the closed ledgers that are consumed; one goes when it is older than the retention time, or when the topic
-/// without it (and those chosen before) still has the retention size; the walk ends at the first that stays.
+/// A closed, consumed ledger is deleted if it is older than the retention time, or if the topic still has the retention
+/// size without it and the ledgers chosen before it. The search ends at the first ledger that stays.
 pub(crate) fn trimmable(line: &Line, slowest: Option<Position>, retention: Retention, unix_ms: u64) -> Vec<LedgerId> {
     let count = line.iter().count();
     let total = line.bytes();
@@ -66,7 +65,7 @@ mod tests {
         let mb = 1 << 20;
         for (config, entries, bytes, age, due) in [
             (&config, 50_000, 0, minutes(11), true),
-            (&config, 50_000, 0, minutes(10), false), // Exactly the minimum is not older.
+            (&config, 50_000, 0, minutes(10), false), // The age must exceed the minimum, not just equal it.
             (&config, 49_999, 0, minutes(11), false),
             (&config, 1, 2048 * mb, minutes(11), true),
             (&config, 1, 2047 * mb, minutes(239), false),
@@ -79,7 +78,7 @@ mod tests {
         }
     }
 
-    /// Ledgers 1, 2, 3 of 10 MB closed 30, 20 and 10 minutes ago, and the open ledger 4 with 10 MB.
+    /// Checks trimming with ledgers 1, 2 and 3 closed 30, 20 and 10 minutes ago, and ledger 4 open. Each has 10 MB.
     fn check(slowest: Option<(i64, i64)>, minutes: i64, mb: i64, expected: &[i64]) {
         let now_ms = 100 * 60_000;
         let mut line = Line::default();
@@ -95,7 +94,7 @@ mod tests {
 
     #[test]
     fn retention() {
-        // Deleted on consumption.
+        // Without retention, ledgers are deleted once consumed.
         check(Some((3, 4)), 0, 0, &[1, 2, 3]);
         check(Some((3, 3)), 0, 0, &[1, 2]);
         check(Some((4, 2)), 0, 0, &[1, 2, 3]);
@@ -103,13 +102,13 @@ mod tests {
         check(Some((0, -1)), 0, 0, &[]);
         // No durable cursor: all closed ledgers are candidates.
         check(None, 0, 0, &[1, 2, 3]);
-        // Kept for ever.
+        // Unlimited retention keeps everything.
         check(None, -1, -1, &[]);
-        // By time alone.
+        // Only the time limit is set.
         check(None, 15, -1, &[1, 2]);
         check(None, 30, -1, &[]);
         check(Some((2, 0)), 15, -1, &[1]);
-        // By size alone: what is left is at least the quota.
+        // Only the size limit is set: the remaining ledgers must hold at least the quota.
         check(None, -1, 20, &[1, 2]);
         check(None, -1, 21, &[1]);
         check(None, -1, 100, &[]);

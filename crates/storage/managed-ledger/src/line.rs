@@ -1,4 +1,5 @@
-//! The ledgers of a managed ledger, laid end to end: which positions exist, which comes next, how many lie between.
+//! The ordered list of a managed ledger's ledgers, with position arithmetic: which positions exist, which comes next,
+//! and how many lie between two positions.
 
 use std::collections::VecDeque;
 
@@ -11,15 +12,16 @@ use crate::position::Position;
 /// The ledgers in order. The last one is open unless the managed ledger is terminated; only confirmed entries count.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Line {
-    /// Sorted. Most lines are short, and a tree would take room for eleven.
+    /// Sorted by ledger id. Most lists are short, and a `BTreeMap` node would allocate space for eleven elements.
     parts: VecDeque<(LedgerId, Part)>,
 }
 
+/// The size and state of one ledger in a [`LedgerList`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Part {
     pub entries: u64,
     pub bytes: u64,
-    /// Unix milliseconds; `None` while it is open.
+    /// When the ledger was closed, in Unix milliseconds; `None` while it is open.
     pub closed_ms: Option<u64>,
     pub offload_context: Option<Box<OffloadContext>>,
 }
@@ -55,7 +57,7 @@ impl Line {
         self.parts.iter().map(|(ledger, part)| (*ledger, part))
     }
 
-    /// Where it is, or would be.
+    /// Returns the index of the ledger, or the index at which it would be inserted.
     fn find(&self, ledger: LedgerId) -> Result<usize, usize> {
         self.parts.binary_search_by_key(&ledger, |(ledger, _)| *ledger)
     }
@@ -78,7 +80,7 @@ impl Line {
         self.iter().map(|(_, part)| part.entries).sum()
     }
 
-    /// The last entry, or "before the first entry" of the last ledger if nothing was ever kept.
+    /// Returns the last entry. If there are no entries, returns the position before the first entry of the last ledger.
     pub(crate) fn last(&self) -> Position {
         let with_entries = self.iter().rev().find(|(_, part)| part.entries > 0);
         match with_entries.or(self.iter().next_back()) {
@@ -87,7 +89,7 @@ impl Line {
         }
     }
 
-    /// Before the first entry.
+    /// Returns the position before the first entry.
     pub(crate) fn start(&self) -> Position {
         match self.iter().next() {
             Some((ledger, _)) => Position { ledger, entry: EntryId::NONE },
@@ -101,7 +103,8 @@ impl Line {
         self.at_or_after(if next.entry.0 < 0 { Position { entry: EntryId(0), ..next } } else { next })
     }
 
-    /// `position` itself if there is an entry, else the first one after it; past the end as [`Line::following`].
+    /// Returns `position` if an entry is there, and otherwise the first entry after it. Past the end it behaves like
+    /// [`LedgerList::following`].
     pub(crate) fn at_or_after(&self, position: Position) -> Position {
         let position = Position { entry: EntryId(position.entry.0.max(0)), ..position };
         for (ledger, part) in self.starting_with(position.ledger) {
@@ -145,7 +148,7 @@ impl Line {
         self.get(position.ledger).is_some_and(|part| (0..part.entries as i64).contains(&position.entry.0))
     }
 
-    /// Entries after `after`, up to and including `through`.
+    /// Counts the entries after `after`, up to and including `through`.
     pub(crate) fn count(&self, after: Position, through: Position) -> u64 {
         if through <= after {
             return 0;
@@ -163,7 +166,7 @@ impl Line {
             .sum()
     }
 
-    /// The `n`th entry of all, counted from 1.
+    /// Returns the `n`th entry of the managed ledger, counted from 1.
     pub(crate) fn nth(&self, n: u64) -> Option<Position> {
         let mut left = n.checked_sub(1)?;
         for (ledger, part) in self.iter() {
@@ -185,7 +188,7 @@ impl Line {
         span
     }
 
-    /// As it is stored.
+    /// Converts the list to its form in `ManagedLedgerInfo`.
     pub(crate) fn to_infos(&self) -> Vec<LedgerInfo> {
         self.iter().map(|(ledger, part)| part.to_info(ledger)).collect()
     }

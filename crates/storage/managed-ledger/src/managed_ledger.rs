@@ -1,7 +1,7 @@
-//! The core: one managed ledger as a plain state machine.
+//! The state machine of one managed ledger.
 //!
-//! This file holds the state and the write path. Beside it: `opening` (loading and recovery), `info` (the one node and its
-//! compare-and-set, trimming), `reading`, `searching`, `cursors`, `closing`.
+//! This file has the state and the write path. The submodules are `opening` (loading and recovery), `info`
+//! (compare-and-set of the metadata node, and trimming), `reading`, `searching`, `cursors` and `closing`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,7 +40,8 @@ use info::InfoPut;
 use reading::PendingRead;
 use searching::Search;
 
-/// An endless log over ledgers, and its cursors. Owned by one shard; every method returns at once.
+/// An unbounded log built from ledgers, and its cursors. One shard owns it, and none of its `&self` or `&mut self`
+/// methods blocks.
 pub struct ManagedLedger {
     name: Box<str>,
     owner: u64,
@@ -50,72 +51,74 @@ pub struct ManagedLedger {
     line: Line,
     properties: OnDemand<Vec<KeyValue>>,
     terminated: Option<Position>,
-    /// What another version wrote into the node, see [`unknown`](crate::unknown).
+    /// Protobuf fields that another version wrote into the node; see [`unknown`](crate::unknown).
     unknown: OnDemand<Vec<u8>>,
     info_version: i64,
-    /// The compare-and-set of `ManagedLedgerInfo` that runs now, or is to be repeated. Never two at once.
+    /// The compare-and-set of `ManagedLedgerInfo` that is in flight or waiting for a retry. There is at most one at a
+    /// time.
     info_put: Option<Box<InfoPut>>,
-    /// They wait until it is free.
+    /// Explicit trim requests with their tokens, waiting until `info_put` is free.
     ordered_trims: OnDemand<Vec<(Kept, u64)>>,
 
     writing: Writing,
     created_ms: u64,
-    /// Unix milliseconds.
+    /// When the newest ledger was created, in Unix milliseconds.
     ledger_created_ms: u64,
     opened_unix_ms: u64,
-    /// Sent to the open ledger, not confirmed yet, in order.
+    /// Adds that were sent to the open ledger and are not confirmed yet, in order.
     adding: VecDeque<Adding>,
-    /// Waiting for the next ledger, in order.
+    /// Adds that are waiting for the next ledger, in order.
     queued: OnDemand<VecDeque<NewEntry>>,
-    /// Index of the next message to be added, and of the next one to be confirmed.
+    /// Index of the next message to be sent.
     sent_index: u64,
+    /// Index of the next message to be confirmed.
     confirmed_index: u64,
 
     cursors: FewMap<CursorId, Box<Slot>>,
     last_cursor: u64,
-    /// Who wrote to a ledger when it last answered.
+    /// Cache of the cursor that wrote to each cursor ledger at the time of that ledger's last response.
     cursor_ledgers: OnDemand<BTreeMap<LedgerId, CursorId>>,
 
     cache: EntryCache,
     counts: ReadCounts,
     reads: OnDemand<Vec<PendingRead>>,
     readers: FewMap<u64, Position>,
-    /// By token.
+    /// The searches in progress, by token.
     searches: OnDemand<BTreeMap<u64, Search>>,
 
-    /// Who waits for the termination; while there is anybody, no adds are taken.
+    /// Tokens of the pending termination requests. While there are any, adds are rejected.
     terminating: OnDemand<Vec<u64>>,
     closing: Option<Closing>,
 
-    /// What is tried again every second.
+    /// Log throttles for the operations that are retried every second.
     failed_recoveries: Repeated,
     failed_ledgers: Repeated,
     failed_puts: Repeated,
 }
 
-/// Where adds go.
+/// The state of the write path.
 enum Writing {
-    /// To this ledger.
+    /// Adds are sent to this ledger.
     Open {
         appender: Box<Appender>,
         opened_ms: u64,
         roll: Roll,
     },
-    /// The open ledger is sealed, and the next one is being named in `ManagedLedgerInfo`: adds wait.
+    /// The open ledger is being sealed and the next one recorded in `ManagedLedgerInfo`. Adds are queued.
     Switching,
-    /// A write failed; the end of this ledger is being found: adds are refused.
+    /// A write failed, and this ledger is being recovered to find its last entry. Adds are rejected.
     Recovering {
         ledger: LedgerId,
         confirmed: Option<(EntryId, u64)>,
         step: Recovery,
         cause: Box<BookieError>,
     },
-    /// After that: adds will go to this ledger, and are refused until its bookies take entries. Meanwhile what is consumed is
-    /// trimmed, which is how a full disk gets room.
+    /// Recovery is complete and this is the next ledger, but adds are rejected until its bookies accept entries.
+    /// Consumed ledgers are still trimmed, which is how a full disk regains free space.
     Refusing {
         appender: Box<Appender>,
         cause: Box<BookieError>,
-        /// Monotonic milliseconds; `None` while the bookies are asked.
+        /// When to check the bookies again, in monotonic milliseconds; `None` while a check is running.
         ask_at: Option<u64>,
     },
     Terminated,
@@ -125,11 +128,11 @@ enum Writing {
     },
 }
 
-/// How far the open ledger's successor is.
+/// Progress of the rollover to the next ledger.
 enum Roll {
     NotDue,
     Creating,
-    /// Adds wait until everything sent is confirmed.
+    /// The next ledger exists. New adds are queued until all sent adds are confirmed.
     Ready(Box<Appender>),
     RetryAt(u64),
 }
@@ -139,67 +142,68 @@ enum Recovery {
     Found(Recovered),
     Creating(Recovered),
     Created(Recovered, Box<Appender>),
-    /// In `info_put`.
+    /// The next ledger is being recorded in `ManagedLedgerInfo`; see `info_put`.
     Naming,
-    /// Monotonic milliseconds.
+    /// A step failed, and recovery restarts at this time (monotonic milliseconds).
     RetryAt(u64),
 }
 
 struct Adding {
     token: u64,
     entry: EntryId,
-    /// Of the first message.
+    /// Index of the entry's first message.
     first_index: u64,
     messages: u32,
-    /// Payload with prefix.
+    /// Size of the payload including the broker entry metadata.
     bytes: usize,
 }
 
 const RETRY_MS: u64 = 1000;
 
 impl ManagedLedger {
-    /// As it was opened.
+    /// Returns the name under which the managed ledger was opened.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Of its node, as this owner wrote it last; see [`ManagedLedger::delete_closed`].
+    /// Returns the version of the metadata node after this owner's last write; see [`ManagedLedger::delete_closed`].
     #[must_use]
     pub fn version(&self) -> i64 {
         self.info_version
     }
 
-    /// When it came into being, in Unix milliseconds; 0 where the metadata store does not tell.
+    /// Returns the creation time in Unix milliseconds, or 0 if the metadata store keeps no times.
     #[must_use]
     pub fn created_ms(&self) -> u64 {
         self.created_ms
     }
 
-    /// The settings in force.
+    /// Returns the current settings.
     #[must_use]
     pub fn config(&self) -> &ManagedLedgerConfig {
         &self.config
     }
 
-    /// Puts other settings in force.
+    /// Replaces the settings.
     pub fn set_config(&mut self, config: Arc<ManagedLedgerConfig>) {
         self.config = config;
     }
 
-    /// The last confirmed entry: readers may go up to it. Entry -1 while there is none.
+    /// Returns the last confirmed entry, up to which readers may read. Its entry id is -1 while there are no entries.
     #[must_use]
     pub fn last_confirmed(&self) -> Position {
         self.line.last()
     }
 
-    /// Before the first entry that is still there.
+    /// Returns the position before the first entry that has not been trimmed.
     #[must_use]
     pub fn start(&self) -> Position {
         self.line.start()
     }
 
-    /// The first entry at or after `position`; past the end, where the next one will lie.
+    /// Returns the first entry at or after `position`. Past the end, returns the position of the next entry to be
+    /// added.
     #[must_use]
     pub fn at_or_after(&self, position: Position) -> Position {
         self.line.at_or_after(position)
@@ -211,13 +215,13 @@ impl ManagedLedger {
         self.line.contains(position)
     }
 
-    /// The `n`th entry that is still there, counted from 1.
+    /// Returns the `n`th entry that has not been trimmed, counted from 1.
     #[must_use]
     pub fn nth(&self, n: u64) -> Option<Position> {
         self.line.nth(n)
     }
 
-    /// How many confirmed entries lie behind `position`.
+    /// Returns the number of confirmed entries after `position`.
     #[must_use]
     pub fn entries_behind(&self, position: Position) -> u64 {
         self.line.count(position, self.last_confirmed())
@@ -229,30 +233,31 @@ impl ManagedLedger {
         self.line.preceding(position)
     }
 
-    /// Number of messages confirmed since the topic began, trimmed ones included: the index of the next one.
+    /// Returns the number of messages confirmed since the topic was created, including trimmed ones. This is the index
+    /// of the next message.
     #[must_use]
     pub fn next_index(&self) -> u64 {
         self.confirmed_index
     }
 
-    /// One of the user and system properties of the topic.
+    /// Returns the value of a user or system property of the topic.
     #[must_use]
     pub fn property(&self, key: &str) -> Option<&str> {
         self.properties.iter().find(|property| property.key == key).map(|property| property.value.as_str())
     }
 
-    /// All of them, in no order.
+    /// Returns all properties of the topic, in no particular order.
     pub fn properties(&self) -> impl Iterator<Item = (&str, &str)> {
         self.properties.iter().map(|property| (property.key.as_str(), property.value.as_str()))
     }
 
-    /// Where the topic was terminated.
+    /// Returns the position at which the topic was terminated, if it was.
     #[must_use]
     pub fn terminated(&self) -> Option<Position> {
         self.terminated
     }
 
-    /// Whether an add would be taken (sent or queued) now.
+    /// Returns whether an add would be accepted (sent or queued) now.
     #[must_use]
     pub fn is_writable(&self) -> bool {
         self.closing.is_none()
@@ -260,7 +265,7 @@ impl ManagedLedger {
             && matches!(self.writing, Writing::Open { .. } | Writing::Switching)
     }
 
-    /// What statistics want to know.
+    /// Returns the sizes, write state and ledgers for topic statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let ledgers = self.line.iter().map(|(ledger, part)| LedgerStats {
@@ -305,9 +310,9 @@ impl ManagedLedger {
         out.push(Effect::AddFailed { token: entry.token, error: refused });
     }
 
-    /// Sends to the open ledger.
+    /// Sends an entry to the open ledger.
     fn send(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
-        let Writing::Open { appender, .. } = &mut self.writing else { unreachable!("asked for by the caller") };
+        let Writing::Open { appender, .. } = &mut self.writing else { unreachable!("the caller checked that the ledger is open") };
         let first_index = self.sent_index;
         self.sent_index += u64::from(entry.messages);
         let prefix = EntryPrefix::new(now.unix_ms, self.sent_index - 1);
@@ -322,7 +327,8 @@ impl ManagedLedger {
         match event {
             Event::Appended(done) => self.appended(now, [done], out),
             Event::Finished(result) => {
-                // These come by the thousand, and there may be a thousand cursors, none of which waits for them.
+                // Reads and cleanups finish by the thousand, and no cursor waits for them, so avoid visiting up to a
+                // thousand cursors each time.
                 let is_aside = matches!(result.purpose, Purpose::Read { .. } | Purpose::Cleanup);
                 self.finished(now, result, out);
                 if !is_aside || self.needs_drive(now) {
@@ -332,7 +338,7 @@ impl ManagedLedger {
         }
     }
 
-    /// Takes the answers of bookies, in the order they came; cheaper than one event each.
+    /// Handles bookie responses in the order of their arrival. This is cheaper than one event per response.
     pub fn appended(&mut self, now: Now, done: impl IntoIterator<Item = AddDone>, out: &mut Effects) {
         let before = self.last_confirmed();
         for done in done {
@@ -356,7 +362,7 @@ impl ManagedLedger {
             let add = self.adding.pop_front().expect("only what was sent is confirmed");
             assert_eq!(add.entry, entry, "ledger {ledger} confirmed out of order");
             let position = Position { ledger, entry };
-            let part = self.line.get_mut(ledger).expect("the open ledger is in the line");
+            let part = self.line.get_mut(ledger).expect("the open ledger is in the ledger list");
             part.entries = entry.0 as u64 + 1;
             part.bytes += add.bytes as u64;
             self.confirmed_index = add.first_index + u64::from(add.messages);
@@ -372,11 +378,12 @@ impl ManagedLedger {
         }
     }
 
-    /// The open ledger takes no more adds. What was sent behind the failed entry is not in the ledger if that one is not: its
-    /// end is before the first that is missing. Else it may be found by the recovery, and its outcome is unknown.
+    /// Handles a failed write, after which the open ledger accepts no more adds. A ledger ends before its first missing
+    /// entry, so if the failed entry was certainly not written, neither were the later ones. Otherwise recovery may
+    /// find them, and their outcome is unknown.
     fn write_failed(&mut self, now: Now, ledger: LedgerId, cause: BookieError, out: &mut Effects) {
         tracing::warn!(managed_ledger = %self.name, %ledger, error = %cause, pending = self.adding.len(), "write failed, recovering");
-        // Of several bookies, one may have written what another refused.
+        // With several bookies, one may have written an entry that another rejected.
         let error = match &self.writing {
             Writing::Open { appender, .. } if appender.is_replicated() => AddError::OutcomeUnknown(cause.clone()),
             _ => AddError::of(cause.clone()),
@@ -385,14 +392,15 @@ impl ManagedLedger {
             out.push(Effect::AddFailed { token: add.token, error: error.clone() });
         }
         self.fail_queued(&AddError::Recovering(cause.clone()), out);
-        // Fenced: whoever did it also decides the end. Else it is where we stopped.
+        // If the ledger was fenced, the client that fenced it decides its last entry. Otherwise it ends at the last
+        // confirmed entry.
         let confirmed = match &self.writing {
             Writing::Open { appender, .. } if !matches!(cause, BookieError::Fenced { .. }) => {
                 Some((appender.last_confirmed(), appender.length()))
             }
             _ => None,
         };
-        // A ledger that failed before it held anything was made in vain (a full disk, say): not again at once.
+        // If the ledger failed while still empty, as on a full disk, wait before creating another.
         let in_vain = self.line.get(ledger).is_none_or(|part| part.entries == 0);
         let step = if in_vain { Recovery::RetryAt(now.monotonic_ms + RETRY_MS) } else { Recovery::Finding };
         let recovering = Writing::Recovering { ledger, confirmed, step, cause: Box::new(cause.clone()) };
@@ -412,7 +420,8 @@ impl ManagedLedger {
         out.extend(self.queued.take_all().into_iter().map(failed));
     }
 
-    /// Drops what the cache may no longer hold; answers whether it holds anything still. See [`CacheBudget::edge`].
+    /// Evicts the entries that have left the cache window, and returns whether any remain. See
+    /// [`CacheBudget::expiry_epoch`].
     pub fn expire_cache(&mut self) -> bool {
         self.cache.expire(&self.budget);
         self.has_cached()
@@ -424,7 +433,7 @@ impl ManagedLedger {
         self.cache.bytes() > 0
     }
 
-    /// Gives back room that is kept for adds and reads to come, and entries that are kept for a reader who has not come.
+    /// Releases spare capacity reserved for future adds and reads, and drops cached entries if there are no readers.
     pub fn shrink(&mut self) {
         self.adding.shrink_to_fit();
         self.reads.shrink();
@@ -439,7 +448,8 @@ impl ManagedLedger {
         }
     }
 
-    /// Time passed: rollover by age, trimming, lazy cursor writes, retries, cache expiry. Once a second is enough.
+    /// Runs the timers: rollover by age, trimming, lazy cursor writes, retries and cache expiry. One call per second is
+    /// enough.
     pub fn tick(&mut self, now: Now, out: &mut Effects) {
         self.cache.expire(&self.budget);
         if let Writing::Open { appender, .. } = &mut self.writing {
@@ -453,7 +463,8 @@ impl ManagedLedger {
         self.trim(now, out);
     }
 
-    /// Whether the write path could start something. Cheap: asked after every batch of answers.
+    /// Returns whether the write path could start something. It must be cheap, because it runs after every batch of
+    /// responses.
     fn needs_drive(&self, now: Now) -> bool {
         self.closing.is_some()
             || !self.terminating.is_empty()
@@ -473,7 +484,7 @@ impl ManagedLedger {
         rollover_is_due(&self.config, part.entries, part.bytes, age)
     }
 
-    /// Starts whatever can be started now. Idempotent.
+    /// Starts all work that is possible now. Idempotent.
     fn drive(&mut self, now: Now, out: &mut Effects) {
         self.drive_info(now, out);
         if !self.ordered_trims.is_empty() {
@@ -530,7 +541,8 @@ impl ManagedLedger {
     }
 
     fn data_ledger(&self) -> Work {
-        // Made also on bookies that refuse entries: what is consumed can be trimmed only behind a sealed ledger.
+        // Create the ledger even on bookies that reject entries, because consumed entries can be trimmed only once
+        // their ledger is sealed.
         Work::CreateLedger {
             quorums: self.config.quorums,
             custom: opening::custom_metadata(&self.config, &self.name, None),
@@ -577,7 +589,7 @@ impl ManagedLedger {
             (Purpose::CreateCursor(cursor), Outcome::Put(result)) => self.cursor_created(cursor, result, out),
             (Purpose::DeleteCursor(cursor), Outcome::Deleted(result)) => self.cursor_deleted(now, cursor, result, out),
             (Purpose::Cleanup, _) => {}
-            (purpose, outcome) => unreachable!("task for {purpose:?} brought {outcome:?}"),
+            (purpose, outcome) => unreachable!("task for {purpose:?} returned unexpected {outcome:?}"),
         }
     }
 
@@ -606,13 +618,13 @@ impl ManagedLedger {
                     Err(_) => Recovery::RetryAt(now.monotonic_ms + RETRY_MS),
                 };
             }
-            // Made for a state that is over (the write failed, or it was fenced meanwhile).
+            // The ledger is no longer needed, because a write failed or the managed ledger was fenced in the meantime.
             (_, Ok(next)) => out.push(delete_ledger(next.ledger())),
             (_, Err(_)) => {}
         }
     }
 
-    /// The new ledger is named in `ManagedLedgerInfo`: adds go there.
+    /// Starts sending adds to the new ledger, once it is recorded in `ManagedLedgerInfo`.
     fn open_for_adds(&mut self, now: Now, appender: Box<Appender>, out: &mut Effects) {
         self.line.insert(appender.ledger(), crate::line::Part::default());
         self.ledger_created_ms = now.unix_ms;
@@ -622,17 +634,17 @@ impl ManagedLedger {
         }
     }
 
-    /// After a failed write, the next ledger is named: adds go there as soon as they may get through. Were the producers called
-    /// back before, they would fail and come back for ever.
+    /// Called after a failed write, once the next ledger is recorded. Adds resume only when its bookies accept entries;
+    /// if producers reconnected earlier, they would fail and reconnect endlessly.
     pub(super) fn open_when_writable(&mut self, appender: Box<Appender>, out: &mut Effects) {
-        let Writing::Recovering { cause, .. } = &self.writing else { unreachable!("asked for by the caller") };
+        let Writing::Recovering { cause, .. } = &self.writing else { unreachable!("the caller checked that recovery is in progress") };
         let cause = cause.clone();
         self.line.insert(appender.ledger(), crate::line::Part::default());
         self.writing = Writing::Refusing { appender, cause, ask_at: None };
         run(out, Purpose::Resume, Work::CheckWritable { quorums: self.config.quorums });
     }
 
-    /// The bookies were asked whether they take entries.
+    /// Handles the result of checking whether the bookies accept entries.
     fn resume(&mut self, now: Now, is_writable: bool, out: &mut Effects) {
         match std::mem::replace(&mut self.writing, Writing::Closed) {
             Writing::Refusing { appender, .. } if is_writable => {
@@ -643,19 +655,19 @@ impl ManagedLedger {
                 let ask_at = Some(now.monotonic_ms + RETRY_MS);
                 self.writing = Writing::Refusing { appender, cause, ask_at };
             }
-            // Fenced or closed meanwhile.
+            // The managed ledger was fenced or closed in the meantime.
             other => self.writing = other,
         }
     }
 
-    /// Somebody else owns this managed ledger: nothing is promised any more.
+    /// Fails all pending operations and rejects new ones, because another broker owns this managed ledger.
     fn fence(&mut self, reason: String, out: &mut Effects) {
         if matches!(self.writing, Writing::Fenced { .. } | Writing::Closed) {
             return;
         }
         tracing::warn!(managed_ledger = %self.name, reason, "fenced");
         for add in self.adding.drain(..) {
-            // Sent, perhaps written: the new owner's recovery decides.
+            // The entry was sent and may have been written. The new owner's recovery decides.
             let cause =
                 BookieError::Fenced { ledger: self.line.iter().next_back().map_or(LedgerId(-1), |(ledger, _)| ledger) };
             out.push(Effect::AddFailed { token: add.token, error: AddError::OutcomeUnknown(cause) });
@@ -668,7 +680,7 @@ impl ManagedLedger {
         out.push(Effect::Fenced { reason });
     }
 
-    /// Nothing may be promised or stored any more.
+    /// Returns whether the managed ledger is fenced or closed, so that nothing may be confirmed or stored any more.
     fn is_over(&self) -> bool {
         matches!(self.writing, Writing::Fenced { .. } | Writing::Closed)
     }
@@ -690,20 +702,20 @@ pub struct Stats {
     pub pending_adds: usize,
     pub cached_bytes: usize,
     pub state: WriteState,
-    /// Unix milliseconds: when the ledger that takes the adds was made, or the last one before it.
+    /// When the newest ledger was created, in Unix milliseconds.
     pub ledger_created_ms: u64,
     pub ledgers: Vec<LedgerStats>,
 }
 
-/// What becomes of adds.
+/// How a managed ledger currently handles adds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteState {
-    /// They are taken.
+    /// Adds are accepted.
     #[default]
     Open,
-    /// They wait for the next ledger.
+    /// Adds are queued for the next ledger.
     Switching,
-    /// They fail until the ledger whose write failed has been recovered, and bookies take entries again.
+    /// Adds fail until the ledger whose write failed has been recovered and bookies accept entries again.
     Recovering,
     Terminated,
     Closed,
@@ -716,6 +728,6 @@ pub struct LedgerStats {
     pub ledger: LedgerId,
     pub entries: u64,
     pub bytes: u64,
-    /// Unix milliseconds; `None` while it is open.
+    /// When the ledger was closed, in Unix milliseconds; `None` while it is open.
     pub closed_ms: Option<u64>,
 }

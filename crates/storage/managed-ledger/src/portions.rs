@@ -1,5 +1,5 @@
-//! Acknowledged entries as the entries of a cursor ledger hold them: so many runs in each, in the shorter of the two forms that the original
-//! reads.
+//! Splits acknowledged entries into groups, one per entry of a cursor ledger. Each group has a bounded number of runs,
+//! and is encoded in the shorter of the two forms that Pulsar reads: ranges or bit sets.
 
 use bookkeeper_proto::LedgerId;
 use prost::encoding::encoded_len_varint;
@@ -8,20 +8,21 @@ use crate::acked::Words;
 use crate::acks::{Acks, range_info};
 use crate::formats::{LongListMap, PositionInfo};
 
-/// Neighbours of one another.
+/// Consecutive bitmap words of acknowledged entries that are written to one cursor ledger entry.
 #[derive(Debug, Default)]
 pub(crate) struct Portion {
     words: Vec<(LedgerId, Words)>,
     runs: usize,
-    /// What they take as sets, in which bit e is entry e.
+    /// Encoded size of the group as bit sets, in which bit `e` stands for entry `e`.
     set_bytes: usize,
 }
 
-/// What a run takes in the form of ranges, more or less: two positions.
+/// Approximate encoded size of one run as a range, which is two positions.
 const RUN_BYTES: usize = 22;
 
 impl Acks {
-    /// All of them, oldest first, with about `max_runs` in each portion; and whether it is the last one.
+    /// Splits all acknowledged entries, oldest first, into groups of about `max_runs` runs. The flag marks the last
+    /// group.
     pub(crate) fn portions(&self, max_runs: usize) -> impl Iterator<Item = (Portion, bool)> {
         let mut words = self.words().peekable();
         std::iter::from_fn(move || {
@@ -34,7 +35,7 @@ impl Acks {
 }
 
 impl Portion {
-    /// `false`: there is no more room.
+    /// Adds words to the group, or returns `false` if it is full.
     fn push(&mut self, ledger: LedgerId, words: Words, max_runs: usize) -> bool {
         let before = self.words.last().filter(|(other, _)| *other == ledger).map(|(_, before)| before);
         let zeros = words.index - before.map_or(0, |before| before.index + before.count);
@@ -51,7 +52,7 @@ impl Portion {
         true
     }
 
-    /// In one form only: the original does not look at sets where there are ranges.
+    /// Writes the group in one form only, because Pulsar ignores bit sets if there are ranges.
     pub(crate) fn write_into(self, info: &mut PositionInfo) {
         for of_ledger in self.words.chunk_by(|a, b| a.0 == b.0) {
             let (ledger, words) = (of_ledger[0].0, of_ledger.iter().map(|(_, words)| *words));
@@ -70,7 +71,7 @@ impl Portion {
     }
 }
 
-/// The first and the last of neighbouring ones.
+/// Returns the first and last entry of each run of consecutive entries.
 fn runs(words: impl Iterator<Item = Words>) -> Vec<(i64, i64)> {
     let mut runs: Vec<(i64, i64)> = Vec::new();
     for Words { index, count, mut bits } in words {
@@ -140,7 +141,7 @@ mod tests {
                 runs.push(ranges.len() + bitmaps.iter().map(|set| super::runs(words_of(set)).len()).sum::<usize>());
             }
             prop_assert_eq!(&again, &acks);
-            // None is larger than one word makes it, and no two could have been one.
+            // A group exceeds the limit only if a single word does, and no two adjacent groups would fit into one.
             prop_assert!(runs.iter().all(|&runs| runs <= max_runs.max(32)), "{:?}", runs);
             prop_assert!(runs.windows(2).all(|two| two[0] + two[1] > max_runs), "{:?}", runs);
         }
@@ -163,7 +164,8 @@ mod tests {
     #[test]
     fn the_shorter_form_is_taken() {
         let line = line();
-        // Entries acknowledged in ledger 2, whether they are ranges then, and how many bytes these take at most.
+        // Each case has the ranges acknowledged in ledger 2, whether they are encoded as ranges, and the maximum
+        // encoded size.
         for (acked, as_ranges, max_bytes) in [
             (vec![(900, 999)], true, 30),
             (vec![(3, 3), (500, 510), (700, 701)], false, 50),

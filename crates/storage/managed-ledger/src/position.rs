@@ -1,4 +1,4 @@
-//! Where an entry lies.
+//! The position of an entry in a managed ledger.
 
 use std::fmt;
 
@@ -12,9 +12,9 @@ pub struct Position {
 }
 
 impl Position {
-    /// Before everything.
+    /// A position before every entry.
     pub const EARLIEST: Position = Position { ledger: LedgerId(-1), entry: EntryId(-1) };
-    /// After everything.
+    /// A position after every entry.
     pub const LATEST: Position = Position { ledger: LedgerId(i64::MAX), entry: EntryId(i64::MAX) };
 
     /// The position with these numbers.

@@ -1,14 +1,14 @@
-//! What the log is told of failures: not every repetition.
+//! Rate limit for log lines about repeated failures.
 
-/// One line a minute is enough for what is tried once a second.
+/// Every 60th failure is logged, which is one line per minute for an operation that is retried every second.
 const AGAIN: u32 = 60;
 
-/// Failures in a row of one operation.
+/// Counts the consecutive failures of one operation, to decide which of them are logged.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Repeated(u32);
 
 impl Repeated {
-    /// It failed. True: say so.
+    /// Records a failure, and returns whether it should be logged.
     pub(crate) fn failed(&mut self) -> bool {
         self.0 = self.0.wrapping_add(1);
         self.0 % AGAIN == 1

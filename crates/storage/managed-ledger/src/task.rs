@@ -1,4 +1,4 @@
-//! Slow work as data: what the shell runs at the side, and what it brings back.
+//! Slow work represented as data: the tasks that the driver runs in the background, and their results.
 
 use std::sync::Arc;
 
@@ -15,45 +15,45 @@ use crate::entry::Entry;
 use crate::find::{self, Scanned, Span};
 use crate::position::Position;
 
-/// What tasks and openings need of the world. Cheap to clone.
+/// The services and settings needed to run tasks and to open managed ledgers. Cheap to clone.
 #[derive(Clone)]
 pub struct Context {
     pub metadata: Arc<dyn MetadataStore>,
     pub ledgers: Arc<Ledgers>,
-    /// Of the ledgers that [`Context::ledgers`] creates.
+    /// Digest type of the ledgers that [`Context::ledgers`] creates.
     pub digest: DigestType,
-    /// For managed ledgers opened without settings of their own.
+    /// Settings for managed ledgers that are opened without their own.
     pub config: Arc<ManagedLedgerConfig>,
     pub cache: Arc<CacheBudget>,
 }
 
-/// Work of one managed ledger. A task that is dropped before it ends leaves the managed ledger waiting for ever: run it
-/// to its end, or drop the managed ledger, too.
+/// A background task of one managed ledger. If it is dropped before it finishes, the managed ledger waits forever, so
+/// either run it to completion or drop the managed ledger too.
 #[derive(Debug)]
 pub struct Task {
     pub(crate) purpose: Purpose,
     pub(crate) work: Work,
 }
 
-/// The end of a task; only the managed ledger that asked for it understands it.
+/// The result of a task. It is opaque, and must be passed to the managed ledger that requested the task.
 #[derive(Debug)]
 pub struct TaskResult {
     pub(crate) purpose: Purpose,
     pub(crate) outcome: Outcome,
 }
 
-/// Whom a task serves; comes back with its result.
+/// Identifies what a task was started for. It is returned with the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// The next data ledger.
+    /// Creates the next data ledger.
     NextLedger,
-    /// Bookies of this ledger failed: one that takes adds, or a cursor's.
+    /// Changes the ensemble of this data ledger or cursor ledger after bookies failed.
     Ensemble(LedgerId),
-    /// Find the end of the ledger whose write failed.
+    /// Finds the last entry of the ledger whose write failed.
     Recover,
-    /// Adds may go on when bookies take entries.
+    /// Checks whether bookies accept entries, so that adds can resume.
     Resume,
-    /// The `ManagedLedgerInfo` in `info_put`.
+    /// Writes the `ManagedLedgerInfo` in `info_put`.
     Info,
     CloseLedger,
     Read {
@@ -66,7 +66,7 @@ pub(crate) enum Purpose {
     CursorInfo(CursorId),
     CreateCursor(CursorId),
     DeleteCursor(CursorId),
-    /// Nobody waits for it.
+    /// Nothing waits for the result.
     Cleanup,
 }
 
@@ -76,27 +76,28 @@ pub(crate) enum Work {
         /// See [`ManagedLedgerConfig::quorums`].
         quorums: Option<Quorums>,
         custom: Vec<(String, Bytes)>,
-        /// On bookies that refuse entries it would be made in vain.
+        /// Fail instead of creating a ledger on bookies that reject entries.
         only_if_writable: bool,
     },
     ReplaceBookies(Vacancies),
     TellLac(LacNews),
-    /// Asks whether a ledger could take entries now.
+    /// Checks whether enough bookies accept entries for a new ledger.
     CheckWritable {
         quorums: Option<Quorums>,
     },
-    /// Ends a ledger: at what its writer confirmed, or, if somebody else fenced it, where recovery finds the end.
+    /// Closes a ledger at its writer's last confirmed entry or, if another client fenced it, at the entry that recovery
+    /// finds.
     Recover {
         ledger: LedgerId,
         confirmed: Option<(EntryId, u64)>,
     },
-    /// Closes a ledger of which we are the writer.
+    /// Closes a ledger that this process writes.
     Close {
         ledger: LedgerId,
         last: EntryId,
         length: u64,
     },
-    /// Closes (if asked for), then compares and sets a node.
+    /// Closes the ledger in `close`, if any, and then writes a node by compare-and-set.
     Put {
         close: Option<(LedgerId, EntryId, u64)>,
         path: String,
@@ -115,12 +116,12 @@ pub(crate) enum Work {
         last: EntryId,
         max_bytes: usize,
     },
-    /// Finds the last entry of the span published before then.
+    /// Finds the last entry of the span that was published before `time_ms`.
     Find {
         span: Span,
         time_ms: u64,
     },
-    /// Counts what the span's first entries hold.
+    /// Counts the messages in the first `max_entries` entries of the span.
     Scan {
         span: Span,
         max_entries: u64,
@@ -145,9 +146,9 @@ pub(crate) enum Outcome {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PutError {
-    #[error("the ledger before cannot be closed")]
+    #[error("cannot close the previous ledger")]
     Close(#[source] LedgerError),
-    #[error("the metadata store did not take it")]
+    #[error("cannot write to the metadata store")]
     Put(#[source] MetadataError),
 }
 
@@ -156,12 +157,13 @@ pub(crate) enum PutError {
 pub(crate) struct Recovered {
     pub last: EntryId,
     pub length: u64,
-    /// The index after the last entry's; `None`: the ledger is empty or its entries carry no index.
+    /// The message index that follows the last entry. `None` if the ledger is empty or its entries carry no index.
     pub next_index: Option<u64>,
 }
 
 impl Task {
-    /// Does the work; never fails, its errors are for the managed ledger. A plain future: no runtime is needed.
+    /// Runs the task. Errors are part of the result, for the managed ledger to handle. The future needs no particular
+    /// runtime.
     pub async fn run(self, context: &Context) -> TaskResult {
         let outcome = match self.work {
             Work::CreateLedger { quorums, custom, only_if_writable } => {
@@ -185,7 +187,7 @@ impl Task {
             Work::DeleteNode { path } => Outcome::Deleted(delete_node(context, &path).await),
             Work::DeleteLedger { ledger } => {
                 if let Err(error) = context.ledgers.delete(ledger).await {
-                    tracing::warn!(%ledger, %error, "cannot delete ledger; it stays as garbage");
+                    tracing::warn!(%ledger, %error, "cannot delete ledger; it remains as an orphan ledger");
                 }
                 Outcome::CleanedUp
             }
@@ -214,10 +216,11 @@ pub(crate) async fn create_ledger(
     Ok(Box::new(Appender::new(context.ledgers.create_on(quorums, custom).await?, context.digest)))
 }
 
-/// Ends a ledger, and reads the index off its last entry.
+/// Closes a ledger and determines its last entry and the next message index.
 ///
-/// With `confirmed` (we are its writer, and a write failed) it ends there: what was not confirmed is then certainly not in
-/// it, so that producers can send it again without duplicates. Else, and if somebody was faster, recovery finds the end.
+/// If `confirmed` is given (this process is the writer, and a write failed), the ledger is closed at that entry.
+/// Unconfirmed entries are then certainly not in it, so producers can resend them without duplicates. Otherwise, or if
+/// another client closed it first, ledger recovery finds the last entry.
 pub(crate) async fn recover(
     context: &Context,
     ledger: LedgerId,
@@ -238,10 +241,11 @@ pub(crate) async fn recover(
     Ok(Recovered { last, length, next_index })
 }
 
-/// The index after that of the last entry of a closed ledger, if it carries one.
+/// Returns the message index that follows the last entry of a closed ledger, if that entry carries an index.
 ///
-/// An entry that is lost or damaged keeps nobody from what is left of the topic: then the index goes on as if every entry from
-/// the first that is lost up to it held one message; if none is left, where the owner before stored it.
+/// A lost or corrupt entry must not make the rest of the topic unavailable. In that case each entry of the lost tail
+/// counts as one message. If no entry is readable, the result is `None`, and the index continues from the value that
+/// the previous owner stored.
 pub(crate) async fn next_index_at(
     context: &Context,
     ledger: LedgerId,
@@ -249,7 +253,7 @@ pub(crate) async fn next_index_at(
 ) -> Result<Option<u64>, LedgerError> {
     match index_after(context, ledger, last).await {
         Err(error) if effect::lost(&error).is_some() => {
-            tracing::warn!(%ledger, entry = %last, %error, "the last entry cannot be read: the topic goes on behind it");
+            tracing::warn!(%ledger, entry = %last, %error, "the last entry of the ledger cannot be read: the topic continues after it");
         }
         result => return result,
     }
@@ -296,8 +300,8 @@ async fn close_and_put(
     put(&*context.metadata, path, value, expected).await.map_err(PutError::Put)
 }
 
-/// Compares and sets; a write that turns out to have happened already counts as ours, because every value we write names
-/// a ledger (or a version) that nobody else writes. So it may be repeated after an unknown outcome.
+/// Writes a node by compare-and-set, and may be repeated after an unknown outcome. If the node already holds `value`,
+/// the write counts as successful, because every value names a ledger or a version that no other writer uses.
 pub(crate) async fn put(
     store: &dyn MetadataStore,
     path: &str,

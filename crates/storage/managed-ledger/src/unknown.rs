@@ -1,21 +1,23 @@
-//! What a newer broker wrote beside the fields that we know: kept byte for byte when the message is written again.
+//! Preserves protobuf fields that a newer broker wrote and this version does not know, byte for byte, when a message is
+//! rewritten.
 //!
-//! The elements of a repeated field are told apart by their field 1, which is the id or the name in all of them.
+//! The elements of a repeated field are identified by their field 1, which is the id or the name in all of them.
 
 use std::collections::BTreeMap;
 
 use prost::encoding::{DecodeContext, WireType, decode_key, encode_key, encode_varint, skip_field};
 
-/// Which fields of a message we know.
+/// Describes which fields of a protobuf message this version knows.
 #[derive(Debug)]
 pub struct Shape {
-    /// They are numbered from 1 to this.
+    /// The known fields are numbered from 1 to this.
     last: u32,
-    /// Those of them that are messages which outlive a change of the message around them.
+    /// The known fields that are nested messages and persist when the enclosing message is rewritten, with their
+    /// shapes.
     inner: &'static [(u32, Shape)],
 }
 
-/// The number of our own fields, see [`formats`](crate::formats).
+/// The field number of Hulse's own fields; see [`formats`](crate::formats).
 const OURS: u32 = 48101;
 
 const PAIR: Shape = Shape { last: 2, inner: &[] };
@@ -28,10 +30,13 @@ const OFFLOAD_CONTEXT: Shape = Shape { last: 7, inner: &[(6, DRIVER), (7, SEGMEN
 
 const LEDGER_INFO: Shape = Shape { last: 5, inner: &[(5, OFFLOAD_CONTEXT)] };
 
+/// The known fields of `ManagedLedgerInfo`.
 pub const MANAGED_LEDGER_INFO: Shape = Shape { last: 3, inner: &[(1, LEDGER_INFO), (2, PAIR), (3, PAIR)] };
 
+/// The known fields of `ManagedCursorInfo`.
 pub const MANAGED_CURSOR_INFO: Shape = Shape { last: 8, inner: &[(5, PAIR), (8, PAIR)] };
 
+/// The known fields of `PositionInfo`.
 pub const POSITION_INFO: Shape = Shape { last: 6, inner: &[(4, PAIR)] };
 
 impl Shape {
@@ -43,8 +48,8 @@ impl Shape {
         self.inner.iter().find(|(of, _)| *of == tag).map(|(_, shape)| shape)
     }
 
-    /// Of a message that could be decoded, the fields that we do not know, and of the messages in it those that have such
-    /// fields, with their id. Mostly nothing.
+    /// Extracts the unknown fields of a decodable message. A nested message that has unknown fields is included with
+    /// those fields and its id. The result is usually empty.
     #[must_use]
     pub fn unknown(&self, message: &[u8]) -> Vec<u8> {
         let mut unknown = Vec::new();
@@ -61,8 +66,8 @@ impl Shape {
         unknown
     }
 
-    /// Puts what [`Shape::unknown`] found back into a message written anew. Messages that are no longer in it take theirs
-    /// with them.
+    /// Inserts the fields that [`Shape::unknown`] extracted into a newly encoded message. The unknown fields of nested
+    /// messages that no longer exist are dropped.
     #[must_use]
     pub fn with_unknown(&self, written: Vec<u8>, unknown: &[u8]) -> Vec<u8> {
         if unknown.is_empty() {
@@ -91,19 +96,19 @@ fn put_message(tag: u32, parts: &[&[u8]], out: &mut Vec<u8>) {
     parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
-/// The fields of a message that could be decoded, in order.
+/// Iterates over the fields of a decodable message in order.
 struct Fields<'a>(&'a [u8]);
 
 struct Field<'a> {
     tag: u32,
-    /// With its key.
+    /// The encoded field, including its key.
     raw: &'a [u8],
-    /// Of a message, string or bytes: what is in it. Else nothing.
+    /// The content of a length-delimited field (message, string or bytes). Empty for other wire types.
     value: &'a [u8],
 }
 
 impl<'a> Field<'a> {
-    /// Of the message in it: what tells it from its neighbours.
+    /// Returns the encoded field 1 of the nested message, which identifies it within a repeated field.
     fn id(&self) -> &'a [u8] {
         Fields(self.value).next().filter(|field| field.tag == 1).map_or(&[], |field| field.raw)
     }
@@ -136,7 +141,8 @@ mod tests {
     use super::*;
     use crate::formats::*;
 
-    /// A known field refuses a wire type that none of ours has; an unknown one is skipped.
+    /// Returns whether `M` has a field with this number. A known field rejects a wire type that none of the formats
+    /// use, while an unknown field is skipped.
     fn knows<M: Message + Default>(tag: u32) -> bool {
         let mut value = &[0; 4][..];
         M::default().merge_field(tag, WireType::ThirtyTwoBit, &mut value, DecodeContext::default()).is_err()
@@ -164,7 +170,7 @@ mod tests {
         assert!(knows::<ManagedCursorInfo>(OURS) && knows::<PositionInfo>(OURS));
     }
 
-    /// Some field that no shape knows, of any wire type.
+    /// Generates a field that no shape knows, of any wire type.
     fn stranger() -> impl Strategy<Value = Vec<u8>> {
         let tag = prop_oneof![9..40u32, 50_000..50_010u32, Just((1 << 29) - 1)];
         (tag, 0..4, prop::collection::vec(any::<u8>(), 0..9), any::<u64>()).prop_map(|(tag, kind, bytes, number)| {
@@ -201,11 +207,11 @@ mod tests {
             put_message(3, &[&KeyValue { key: "k".into(), value: "v".into() }.encode_to_vec(), &strangers[7]], &mut node);
             node.extend_from_slice(&strangers[0]);
             let unknown = MANAGED_LEDGER_INFO.unknown(&node);
-            // The same again: the same bytes.
+            // Re-encoding the unchanged message gives the same bytes.
             let info = ManagedLedgerInfo::decode(&node[..]).unwrap();
             let again = MANAGED_LEDGER_INFO.with_unknown(info.encode_to_vec(), &unknown);
             prop_assert_eq!(&again, &node);
-            // Without the first ledger, with another value, and with one more ledger.
+            // Remove the first ledger, change a property and add a ledger.
             let mut changed = info;
             changed.ledger_info.remove(0);
             changed.properties[0].value = "other".into();

@@ -1,6 +1,6 @@
-//! What is left of a topic when entries are damaged: everything else, and the knowledge of what is missing.
+//! Tests with corrupt entries: the rest of the topic stays readable, and the loss is reported.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use managed_ledger::formats::{ManagedCursorInfo, decode_node};
@@ -18,7 +18,7 @@ fn config(skips_lost_entries: bool) -> ManagedLedgerConfig {
     ManagedLedgerConfig { skips_lost_entries, ..ManagedLedgerConfig::default() }
 }
 
-/// Five entries 0:0 to 0:4, and a cursor before them.
+/// Creates a managed ledger with five entries, 0:0 to 0:4, and a cursor before them.
 fn five(config: ManagedLedgerConfig) -> (World, ManagedLedger, Shell, CursorId) {
     let mut world = World::new(1, config);
     let (mut ml, mut shell) = (world.open(), Shell::default());
@@ -48,7 +48,7 @@ fn ack(world: &mut World, ml: &mut ManagedLedger, shell: &mut Shell, id: CursorI
     }
 }
 
-/// The entries from there on, or why there are none.
+/// Reads from `from`, and returns the positions of the entries or the error.
 fn read(world: &mut World, ml: &mut ManagedLedger, from: Position) -> Result<Vec<Position>, ReadError> {
     let (mut shell, mut out) = (Shell::default(), Effects::new());
     let read = ml.read(99, from, LIMIT, &mut out);
@@ -78,7 +78,7 @@ fn what_a_crash_left_damaged_at_the_end_keeps_its_place() {
     shell.add(&world, &mut ml, 5, 1);
     shell.settle(&mut world, &mut ml);
     let added = Effect::Added { token: 5, position: at(1, 0), index: 5 };
-    assert_eq!(format!("{:?}", shell.seen[0]), format!("{added:?}"), "no place and no index is given out twice");
+    assert_eq!(format!("{:?}", shell.seen[0]), format!("{added:?}"), "no position or index is assigned twice");
     assert_eq!(read(&mut world, &mut ml, at(0, 0)).unwrap(), [at(0, 0), at(0, 1), at(0, 2)]);
     let error = read(&mut world, &mut ml, at(0, 3)).unwrap_err();
     assert_eq!(error.lost(), Some(Lost::Entry));
@@ -90,12 +90,12 @@ fn damage_in_a_cursors_ledger_repeats_messages_and_skips_none() {
         (&[][..], [true, false, true, true, true]),
         (&[3], [true, false, true, true, false]),
         (&[2, 3], [true, false, true, false, false]),
-        // The last one says it all.
+        // The last entry holds the whole state.
         (&[0, 1, 2], [true, false, true, true, true]),
         (&[0, 1, 2, 3], [true, false, false, false, false]),
     ] {
         let (mut world, mut ml, mut shell, id) = five(config(false));
-        // Each is an entry of the cursor's ledger.
+        // Each acknowledgement becomes one entry of the cursor ledger.
         ack(&mut world, &mut ml, &mut shell, id, &[0, 2, 3, 4]);
         drop(ml);
         let node = block_on(world.store.get(&format!("/managed-ledgers/{NAME}/s"))).unwrap().unwrap();
@@ -138,7 +138,7 @@ fn a_ledger_that_is_gone_is_skipped_as_a_whole() {
     assert_eq!([0, 1, 4].map(|entry| ml.is_acked(id, Position::new(0, entry))), [false, true, true]);
 }
 
-/// Two readers ask for a stretch that begins with a damaged entry: only the one who wants that entry is told.
+/// Two readers share a read that begins with a corrupt entry. Only the reader that wants that entry gets the error.
 #[test]
 fn who_waits_for_a_later_entry_gets_it() {
     let (mut world, ml, _, _) = five(config(false));

@@ -1,6 +1,6 @@
-//! Topics that another kind of broker had, or takes over: what it finds and keeps.
+//! Compatibility tests for topics that move between Hulse and Pulsar brokers, or between versions.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,7 +48,7 @@ fn close(world: &mut World, ml: &mut ManagedLedger, shell: &mut Shell) {
     shell.settle(world, ml);
 }
 
-/// The message `encoded` as field `tag`, with a field in it that a newer broker knows.
+/// Encodes the message `encoded` as field `tag`, adding a field that only a newer broker knows.
 fn newer(tag: u32, encoded: &[u8], stranger: &str) -> Vec<u8> {
     let value = [encoded, &field(14, stranger.as_bytes())].concat();
     field(tag, &value)
@@ -61,7 +61,7 @@ fn field(tag: u32, value: &[u8]) -> Vec<u8> {
     [&out, value].concat()
 }
 
-/// Which of the words are in the bytes.
+/// Returns those of `words` that occur in `bytes`.
 fn found<'a>(bytes: &[u8], words: &[&'a str]) -> Vec<&'a str> {
     let has = |word: &&&str| bytes.windows(word.len()).any(|at| at == word.as_bytes());
     words.iter().filter(has).copied().collect()
@@ -108,7 +108,7 @@ fn fields_of_a_newer_broker_survive() {
     close(&mut world, &mut ml, &mut shell);
     assert_eq!(found(&world.get(&cursor_path), &["of-cursor"]), ["of-cursor"]);
 
-    // Going back takes acknowledgements back, of which an unknown field may speak.
+    // A reset revokes acknowledgements, which an unknown field of the cursor may describe, so such fields are dropped.
     let (mut ml, mut shell) = (world.open(), Shell::default());
     let id = ml.cursor_named("s").unwrap();
     let mut out = Effects::new();
@@ -153,7 +153,8 @@ fn a_topic_with_ledgers_in_tiered_storage_is_refused_by_name() {
     }
 }
 
-/// What a broker of the original knows of a cursor after a crash: it reads the last entry, and sets only where there are no ranges.
+/// Returns the acknowledgements that a Pulsar broker recovers after a crash. It reads only the last entry, and uses bit
+/// sets only if there are no ranges.
 fn as_the_original_reads(world: &World, name: &str) -> BTreeSet<(i64, i64)> {
     let info = ManagedCursorInfo::decode(world.get(&format!("/managed-ledgers/{NAME}/{name}"))).unwrap();
     let last = PositionInfo::decode(world.last_entry(LedgerId(info.cursors_ledger_id))).unwrap();
@@ -176,7 +177,8 @@ fn as_the_original_reads(world: &World, name: &str) -> BTreeSet<(i64, i64)> {
 
 #[test]
 fn what_had_a_receipt_is_acknowledged_for_the_original_too() {
-    // Every so manieth of 2000 messages is acknowledged, with so many ranges in an entry; how many the original finds.
+    // Every `step`th of 2000 messages is acknowledged, with `max_ranges` ranges per entry. Pulsar must find `expected`
+    // of them.
     for (step, max_ranges, expected) in [(2, 10_000, 1000), (70, 10_000, 29), (2, 320, 320), (70, 10, 10)] {
         let config = ManagedLedgerConfig {
             max_entries_per_ledger: 1024,
@@ -196,7 +198,7 @@ fn what_had_a_receipt_is_acknowledged_for_the_original_too() {
         for &at in &acked {
             ack(&mut world, &mut ml, &mut shell, id, at);
         }
-        drop(ml); // As kill -9 does.
+        drop(ml); // Drop without closing, like `kill -9`.
 
         let known = as_the_original_reads(&world, "s");
         let oldest: BTreeSet<_> = acked.iter().take(expected).map(|at| (at.ledger.0, at.entry.0)).collect();
@@ -217,7 +219,7 @@ fn cursor_ledgers_of_earlier_versions_open_whole() {
         let acked = acked.chunks(2).flat_map(|range| [data, range[0], range[1]]).collect();
         Some(CursorDelta { snapshot, acked, partial: vec![] })
     };
-    // A snapshot that no longer counts, one, and what came after it, as version 1 wrote it.
+    // The entries are an obsolete snapshot, the current snapshot and two deltas, as version 1 wrote them.
     let mut snapshot = position(2, None);
     snapshot.individual_deleted_messages.push(MessageRange {
         lower_endpoint: NestedPositionInfo { ledger_id: data, entry_id: 4 },

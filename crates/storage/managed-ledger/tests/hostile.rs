@@ -1,11 +1,11 @@
-//! Bytes of strangers: no reader panics.
+//! Checks that no decoder panics on untrusted input.
 
 use proptest::prelude::*;
 
 #[path = "../fuzz/fuzz_targets/read_everything.rs"]
 mod read_everything;
 
-/// Random bytes are rarely a message: these mostly are, cut or changed somewhere.
+/// Generates a valid node that is truncated or has a few bytes changed. Purely random bytes are rarely a valid message.
 fn almost_a_node() -> impl Strategy<Value = Vec<u8>> {
     let node = [
         0x0a, 0x0e, 0x08, 0x05, 0x10, 0x0a, 0x18, 0xc4, 0x0c, 0x20, 0xff, 0x88, 0xf6, 0xd1, 0xa2, 0x34, 0x0a, 0x0a,

@@ -1,9 +1,10 @@
-//! Random histories with failed writes, forgotten answers and crashes, compared with a simple model.
+//! Random histories with failed writes, lost responses and crashes, compared with a simple model.
 //!
-//! What must hold: every confirmed entry is there, at its position, in order, with its index; nothing is there that was
-//! never added; no acknowledgement with a receipt comes back; nothing that nobody acknowledged is ever skipped or trimmed.
+//! The invariants are: every confirmed entry is present at its position, in order and with its index; no entry is
+//! present that was never added; no acknowledgement with a receipt is lost; and no unacknowledged entry is ever skipped
+//! or trimmed.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,19 +21,20 @@ use crate::world::{Shell, World};
 /// What a client knows about one subscription.
 #[derive(Default, Clone)]
 struct Subscription {
-    /// Acknowledged with a receipt received.
+    /// Entries whose acknowledgement got a receipt.
     sure: BTreeSet<Position>,
-    /// Everything that was ever acknowledged in whole, receipt or not.
+    /// Entries that were ever fully acknowledged, with or without a receipt.
     tried: BTreeSet<Position>,
-    /// Of batches: the bits that remain, at least and at most.
+    /// For batches, the unacknowledged bits according to the acknowledgements that got a receipt.
     partial_sure: BTreeMap<Position, i64>,
+    /// For batches, the unacknowledged bits according to all acknowledgements that were sent.
     partial_tried: BTreeMap<Position, i64>,
-    /// Token → what it covers.
+    /// The acknowledgements that each pending receipt covers, by token.
     receipts: BTreeMap<u64, Vec<(Position, Option<i64>)>>,
 }
 
 struct Model {
-    /// Confirmed: position → token, messages, index.
+    /// The token and message index of each confirmed entry.
     added: BTreeMap<Position, (u64, u64)>,
     messages: BTreeMap<u64, u32>,
     next_token: u64,
@@ -95,7 +97,7 @@ impl Model {
         fenced
     }
 
-    /// Compares an open, settled managed ledger with what must be.
+    /// Compares an open, idle managed ledger with the model.
     fn check(&mut self, world: &mut World, shell: &mut Shell, ml: &mut ManagedLedger) {
         let mut found = BTreeMap::new();
         let mut at = Position::EARLIEST;
@@ -147,7 +149,7 @@ impl Model {
         }
         let ids: Vec<(CursorId, String)> = ml.cursors().map(|(id, name)| (id, name.to_owned())).collect();
         for position in self.added.keys().filter(|position| !found.contains_key(position)) {
-            // Trimmed: only if every subscription tried to acknowledge it.
+            // An entry may be trimmed only if every subscription has acknowledged it.
             for (name, subscription) in &self.subscriptions {
                 assert!(subscription.tried.contains(position), "{position} is lost, `{name}` never had it");
             }
@@ -181,7 +183,7 @@ impl Model {
             let expected = found.keys().find(|position| !ml.is_acked(id, **position));
             assert!(expected.is_none_or(|expected| *expected == next), "`{name}`: {next} instead of {expected:?}");
         }
-        // What is there now was confirmed by being read.
+        // An entry that has been read counts as confirmed from now on.
         for (position, entry) in found {
             let text = String::from_utf8(entry.payload().to_vec()).unwrap();
             let token = text.strip_prefix("payload ").unwrap().parse().unwrap();
@@ -274,7 +276,7 @@ fn play(seed: u64) -> Model {
     shell.settle(&mut world, &mut ml);
     *world.store.forgets.lock() = rng.random_range(0..60);
 
-    // An owner that was replaced and does not know it yet.
+    // A previous owner that has not noticed yet that it was replaced.
     let mut old: Option<(ManagedLedger, Shell)> = None;
     for _ in 0..300 {
         // The bookie's disk is full now and then.
@@ -290,7 +292,8 @@ fn play(seed: u64) -> Model {
                 4 => {
                     let mut out = Effects::new();
                     let ids: Vec<CursorId> = ml.cursors().map(|(id, _)| id).collect();
-                    // What was durable before may be confirmed again.
+                    // Skip cursors without a backlog, because an acknowledgement that was already durable may be
+                    // confirmed again.
                     let news = |id: &CursorId| ml.backlog_entries(*id) > 0;
                     let ids: Vec<CursorId> = ids.into_iter().filter(news).collect();
                     let ack = Ack::Cumulative { position: ml.last_confirmed(), remaining: vec![] };
@@ -302,7 +305,7 @@ fn play(seed: u64) -> Model {
             for effect in shell.seen.drain(..) {
                 let promise =
                     matches!(effect, Effect::Added { .. } | Effect::AckDone { result: Ok(()), token: u64::MAX });
-                assert!(!promise, "the old owner promised {effect:?}");
+                assert!(!promise, "the old owner confirmed {effect:?}");
             }
         }
         match rng.random_range(0..100) {
@@ -331,7 +334,7 @@ fn play(seed: u64) -> Model {
                     old = Some(replaced);
                     continue;
                 }
-                // Crash: of the appends on their way, some were written.
+                // Crash after some of the appends in flight were written.
                 let written = rng.random_range(0..=shell.appends.len());
                 shell.appends.drain(..written).for_each(|op| drop(world.bookie.store(&op)));
                 let _ = model.observe(&mut shell);
@@ -375,6 +378,6 @@ fn random_histories() {
         receipts += model.confirmed_receipts;
         ledgers += model.ledgers_seen.len();
     }
-    // A run that proves nothing fails.
+    // Fail if the histories did not exercise enough failures, receipts and rollovers.
     assert!(interrupted > 50 && receipts > 1000 && ledgers > 500, "{interrupted} {receipts} {ledgers}");
 }

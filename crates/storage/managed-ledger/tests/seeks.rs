@@ -1,10 +1,10 @@
-//! Random acknowledgements and seeks of one cursor with crashes, compared with the list of all states it went through.
+//! Random acknowledgements, seeks and crashes of one cursor, compared with the list of all states that it went through.
 //!
-//! What must hold: after a crash no operation whose receipt came is forgotten, and no seek is done by half: what the cursor
-//! has lies between two of its states with no seek between them. (Between: of acknowledgements without a receipt, some may
-//! be stored and earlier ones not.)
+//! After a crash, no operation that got a receipt may be lost, and no seek may be partly applied: the recovered state
+//! must lie between two states of the cursor that have no seek between them. It need not equal either, because an
+//! acknowledgement without a receipt may be stored although an earlier one is not.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,16 +30,17 @@ fn config() -> ManagedLedgerConfig {
     }
 }
 
-/// What is acknowledged, of all entries.
+/// The set of acknowledged entries.
 type State = BTreeSet<Position>;
 
 struct Model {
     all: Vec<Position>,
-    /// After each operation, with the number of seeks before it; the last one is how the cursor stands in memory.
+    /// The state after each operation, with the number of seeks up to then. The last one is the cursor's state in
+    /// memory.
     states: Vec<(usize, State)>,
-    /// Everything up to this state was promised to be durable.
+    /// Index of the latest state that a receipt confirmed as durable.
     promised: usize,
-    /// Seeks whose receipts came.
+    /// Number of seeks that asked for a receipt.
     seeks: usize,
 }
 
@@ -58,7 +59,7 @@ fn play(seed: u64) -> usize {
     let mut world = World::new(seed, config());
     let (mut ml, mut shell) = (world.open(), Shell::default());
     let mut out = Effects::new();
-    // Holds everything back from trimming.
+    // The cursor `hold` prevents trimming.
     for name in ["hold", "s"] {
         let new = NewCursor {
             name: name.to_owned(),
@@ -90,7 +91,7 @@ fn play(seed: u64) -> usize {
             0..45 => {
                 let position = model.all[rng.random_range(0..model.all.len())];
                 let (mut era, mut state) = model.states.last().unwrap().clone();
-                // The token says which state it promises.
+                // The token is the index of the state that its receipt confirms.
                 let token = rng.random_bool(0.6).then_some(model.states.len() as u64);
                 match rng.random_range(0..10) {
                     0..6 => {
@@ -147,7 +148,7 @@ fn play(seed: u64) -> usize {
         shell.tick(&world, &mut ml);
     }
     observe(&mut model, &mut shell);
-    // Time has passed: the last state is durable without anybody having asked for it.
+    // Enough time has passed for the last state to be durable even without a receipt.
     model.promised = model.states.len() - 1;
     restart(&mut world, &mut model, &mut ml, &mut shell, &mut id);
     model.seeks
@@ -173,7 +174,7 @@ fn restart(world: &mut World, model: &mut Model, ml: &mut ManagedLedger, shell: 
     };
     assert!(
         possible.chunk_by(|one, next| one.0 == next.0).any(fits),
-        "found {found:?}, promised {:?}, possible {possible:?}",
+        "found {found:?}, confirmed {:?}, possible {possible:?}",
         possible[0].1
     );
     model.states = vec![(0, found)];

@@ -1,4 +1,5 @@
-//! Closing and terminating: everything sent is confirmed, cursors are stored, the open ledger is sealed; in this order.
+//! Closing and terminating a managed ledger. A close waits for all sent adds to be confirmed, then stores the cursors,
+//! and then seals the open ledger.
 
 use ledger::LedgerError;
 
@@ -13,16 +14,16 @@ pub(super) struct Closing {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// Adds, changes of the node and cursors come to their end.
+    /// Pending adds, node writes and cursor writes are being completed.
     Draining,
-    /// The last task runs.
+    /// The open ledger is being sealed, which is the last step.
     Sealing,
 }
 
 impl ManagedLedger {
-    /// Closes: adds and acknowledgements are refused from now on, what was taken is finished, cursors are stored and the
-    /// open ledger is sealed. [`Effect::Closed`] follows; afterwards drop it. An error leaves nothing lost: the next owner
-    /// recovers.
+    /// Closes the managed ledger. New adds and acknowledgements are rejected, accepted ones are completed, cursors are
+    /// stored and the open ledger is sealed. Drop the value after [`Effect::Closed`]. A failed close loses nothing,
+    /// because the next owner recovers.
     pub fn close(&mut self, now: Now, token: u64, out: &mut Effects) {
         let answer = match &self.writing {
             Writing::Fenced { reason } => Some(Err(CloseError::Fenced { reason: reason.clone() })),
@@ -33,7 +34,7 @@ impl ManagedLedger {
         if let Some(result) = answer {
             return out.push(Effect::Closed { token, result });
         }
-        // One that is being written comes to its end.
+        // A termination that is already being written is allowed to finish.
         if !self.is_putting_termination() {
             self.fail_terminating(&CloseError::Closed, out);
         }
@@ -41,8 +42,8 @@ impl ManagedLedger {
         self.drive(now, out);
     }
 
-    /// Ends the topic for good, for any owner: no more adds from now on, except for those sent already. [`Effect::Terminated`]
-    /// follows when that is durable; cursors and readers go on. Idempotent.
+    /// Terminates the topic permanently, for all future owners too. Only adds that were already accepted are completed.
+    /// [`Effect::Terminated`] follows when the termination is durable; cursors and readers keep working. Idempotent.
     pub fn terminate(&mut self, now: Now, token: u64, out: &mut Effects) {
         let answer = match (&self.writing, self.terminated) {
             (_, Some(at)) => Some(Ok(at)),
@@ -76,13 +77,13 @@ impl ManagedLedger {
 
     pub(super) fn drive_closing(&mut self, now: Now, out: &mut Effects) {
         let Some(Closing { token, step: Step::Draining }) = self.closing else { return };
-        // Nothing that changes a node may be on its way when this is over: whoever deletes and creates the topic or a cursor anew
-        // gets the same versions again, and a late compare-and-set would take the new node for the old one.
+        // No node write may be in flight when the close completes. If the topic or a cursor is deleted and created
+        // again, its node reuses the same versions, and a late compare-and-set would overwrite the new node.
         if self.is_changing_nodes() {
             return;
         }
         if matches!(self.writing, Writing::Recovering { .. }) {
-            // Cursors that cannot be stored now are repeated to consumers, and the next owner finds the end.
+            // Acknowledgements that cannot be stored now cause redeliveries, and the next owner recovers the ledger.
             return self.finish_closing(Err(CloseError::Unclean { reason: "a write failed".to_owned() }), out);
         }
         if !self.adding.is_empty() || !self.queued.is_empty() || self.info_put.is_some() {

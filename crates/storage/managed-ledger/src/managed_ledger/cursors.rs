@@ -1,4 +1,5 @@
-//! The cursors of a managed ledger: creating, acknowledging, deleting, and running what their cores ask for.
+//! The cursors of a managed ledger: creating, acknowledging and deleting, and running the tasks that their state
+//! machines request.
 
 use metadata::{Expected, MetadataError, Stat};
 use prost::Message;
@@ -11,7 +12,7 @@ use crate::effect::CursorError;
 use crate::formats::{LongProperty, StringProperty};
 use crate::task::PutError;
 
-/// So many are looked through sooner than looked up.
+/// With up to this many cursors, a linear search is faster than a map lookup.
 const FEW_CURSORS: usize = 4;
 
 pub(super) struct Slot {
@@ -22,12 +23,12 @@ pub(super) struct Slot {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Its node is being written.
+    /// The cursor's node is being created.
     Creating {
         token: u64,
     },
     Live,
-    /// Its node is being deleted.
+    /// The cursor's node is being deleted.
     Deleting {
         token: u64,
     },
@@ -48,12 +49,14 @@ impl ManagedLedger {
             .map(|(&id, slot)| (id, slot.cursor.name.as_str()))
     }
 
+    /// Returns the cursor of a subscription by its name (not URL-encoded), unless it is still being created or deleted.
     #[must_use]
     pub fn cursor_named(&self, name: &str) -> Option<CursorId> {
         self.cursors().find(|(_, cursor)| *cursor == name).map(|(id, _)| id)
     }
 
-    /// What [`NewCursor::cursor_properties`] said; empty for a non-durable cursor, whose creator has to remember them.
+    /// Returns the subscription's properties ([`NewCursor::cursor_properties`]). They are empty for a non-durable
+    /// cursor, whose creator has to keep them.
     #[must_use]
     pub fn cursor_properties(&self, id: CursorId) -> BTreeMap<String, String> {
         self.cursors.get(&id).map(|slot| slot.cursor.properties().collect()).unwrap_or_default()
@@ -95,7 +98,7 @@ impl ManagedLedger {
             value: info.encode_to_vec().into(),
             expected: Expected::Absent,
         };
-        // In the map from now on, so that trimming waits for it.
+        // Register the cursor now, so that trimming respects it while its node is being written.
         let cursor = Cursor::new(new.name, acks, Some(Store::new(&info, Vec::new(), 0)));
         self.cursors.insert(id, Slot::new(cursor, Phase::Creating { token }));
         run(out, Purpose::CreateCursor(id), work);
@@ -115,7 +118,7 @@ impl ManagedLedger {
             }
             Err(PutError::Put(error)) if error.is_bad_version() => Err(CursorError::Exists { name }),
             Err(PutError::Put(source)) => Err(CursorError::Metadata { name, source }),
-            Err(PutError::Close(_)) => unreachable!("nothing was to be closed"),
+            Err(PutError::Close(_)) => unreachable!("creating a cursor closes no ledger"),
         };
         if result.is_err() {
             self.cursors.remove(&id);
@@ -123,7 +126,7 @@ impl ManagedLedger {
         out.push(Effect::CursorCreated { token, result });
     }
 
-    /// Deletes a cursor for good; receipts it still owes fail. [`Effect::CursorDeleted`] follows.
+    /// Deletes a cursor permanently and fails its pending receipts. [`Effect::CursorDeleted`] follows.
     pub fn delete_cursor(&mut self, id: CursorId, token: u64, out: &mut Effects) {
         let fenced = match &self.writing {
             Writing::Fenced { reason } => Some(CursorError::Fenced { reason: reason.clone() }),
@@ -148,8 +151,8 @@ impl ManagedLedger {
         self.delete_cursor_node(id, out);
     }
 
-    /// Not while a change of the node is on its way: a cursor of the same name, created after the deletion, starts at the same
-    /// version, and the late change would take its node for the old one.
+    /// Starts deleting the cursor's node, unless a write to it is in flight. A cursor of the same name created after
+    /// the deletion starts at the same version, so a late write would overwrite its node.
     fn delete_cursor_node(&self, id: CursorId, out: &mut Effects) {
         let Some(slot) = self.cursors.get(&id).filter(|slot| !slot.cursor.is_changing_its_node()) else { return };
         let path = self.cursor_path(&slot.cursor.name);
@@ -167,7 +170,7 @@ impl ManagedLedger {
         let Phase::Deleting { token } = slot.phase else { return };
         match result {
             Ok(()) => {
-                // The node is gone: nobody can find these ledgers any more.
+                // The node is deleted, so nothing refers to these ledgers any more.
                 out.extend(slot.cursor.ledgers().into_iter().map(delete_ledger));
                 self.cursors.remove(&id);
                 out.push(Effect::CursorDeleted { token, result: Ok(()) });
@@ -181,11 +184,12 @@ impl ManagedLedger {
         }
     }
 
-    /// Acknowledges. With a token, [`Effect::AckDone`] follows when it is durable (at once on a non-durable cursor).
-    /// Without one, it becomes durable within [`ManagedLedgerConfig::lazy_cursor_interval`] and is repeated to consumers
-    /// after a crash before that.
+    /// Applies an acknowledgement. With a token, [`Effect::AckDone`] follows when it is durable (at once on a
+    /// non-durable cursor). Without one, it becomes durable within [`ManagedLedgerConfig::lazy_cursor_interval`], and a
+    /// crash before then causes a redelivery.
     ///
-    /// Acknowledging twice, or what is trimmed, changes nothing; what is beyond the end is refused.
+    /// Acknowledging an entry twice, or a trimmed entry, changes nothing. A position after the last confirmed entry is
+    /// rejected.
     pub fn ack(&mut self, now: Now, id: CursorId, ack: &Ack, token: Option<u64>, out: &mut Effects) {
         let end = self.last_confirmed();
         let (Ack::Individual { position, .. } | Ack::Cumulative { position, .. }) = ack;
@@ -199,7 +203,7 @@ impl ManagedLedger {
         self.cursor_changed(now, id, out);
     }
 
-    /// Acknowledges neighbours in one ledger, as [`ManagedLedger::ack`] does without a token.
+    /// Acknowledges consecutive entries of one ledger, as [`ManagedLedger::ack`] does without a token.
     pub(super) fn ack_run(&mut self, now: Now, id: CursorId, first: Position, last: EntryId, out: &mut Effects) {
         if !self.is_usable(id, None, None, out) {
             return;
@@ -224,8 +228,8 @@ impl ManagedLedger {
         self.cursor_changed(now, id, out);
     }
 
-    /// Replaces the numbers that are kept with a durable cursor ([`NewCursor::properties`]). With a token, [`Effect::AckDone`]
-    /// follows when that is durable; what is acknowledged later is never stored without them.
+    /// Replaces the numeric properties of a durable cursor ([`NewCursor::properties`]). With a token,
+    /// [`Effect::AckDone`] follows when they are durable. Later acknowledgements are never stored without them.
     pub fn set_cursor_properties(
         &mut self,
         now: Now,
@@ -244,7 +248,8 @@ impl ManagedLedger {
         self.cursor_changed(now, id, out);
     }
 
-    /// Replaces what [`NewCursor::cursor_properties`] said; [`Effect::AckDone`] follows when that is durable.
+    /// Replaces the subscription's properties ([`NewCursor::cursor_properties`]). [`Effect::AckDone`] follows when they
+    /// are durable.
     pub fn set_subscription_properties(
         &mut self,
         now: Now,
@@ -264,8 +269,8 @@ impl ManagedLedger {
         self.cursor_changed(now, id, out);
     }
 
-    /// Takes all acknowledgements back and makes the first entry after `mark_delete` the next one (seek). With a token,
-    /// [`Effect::AckDone`] follows when it is durable.
+    /// Resets the cursor (seek): revokes its acknowledgements and makes the first entry after `mark_delete` the next
+    /// one. With a token, [`Effect::AckDone`] follows when the reset is durable.
     pub fn reset_cursor(
         &mut self,
         now: Now,
@@ -284,7 +289,7 @@ impl ManagedLedger {
         self.cursor_changed(now, id, out);
     }
 
-    /// Else the receipt is answered with the reason.
+    /// Returns whether the cursor can be changed now. If not, the receipt for `token` is failed with the reason.
     fn is_usable(&self, id: CursorId, refused: Option<CursorError>, token: Option<u64>, out: &mut Effects) -> bool {
         let error = match &self.writing {
             Writing::Fenced { reason } => Some(CursorError::Fenced { reason: reason.clone() }),
@@ -300,7 +305,7 @@ impl ManagedLedger {
         usable
     }
 
-    /// Everything up to and including this is acknowledged.
+    /// Returns the cursor's mark-delete position, up to and including which everything is acknowledged.
     #[must_use]
     pub fn mark_delete(&self, id: CursorId) -> Option<Position> {
         self.cursors.get(&id).map(|slot| slot.cursor.acks.mark_delete())
@@ -312,19 +317,20 @@ impl ManagedLedger {
         self.cursors.get(&id).is_none_or(|slot| slot.cursor.acks.contains(position))
     }
 
-    /// The same as bits, of the 64 entries among which this one is, from a multiple of 64 on.
+    /// Returns [`ManagedLedger::is_acked`] as a bitmap for the aligned group of 64 entries that contains `position`.
     #[must_use]
     pub fn acked_word(&self, id: CursorId, position: Position) -> u64 {
         self.cursors.get(&id).map_or(u64::MAX, |slot| slot.cursor.acks.word(position))
     }
 
-    /// Of a partly acknowledged batch, the bits of the messages that remain.
+    /// Returns the bit set of the unacknowledged messages of a partly acknowledged batch.
     #[must_use]
     pub fn ack_set(&self, id: CursorId, position: Position) -> Option<&[i64]> {
         self.cursors.get(&id).and_then(|slot| slot.cursor.acks.remaining(position))
     }
 
-    /// The first entry at or after `from` that the cursor has not acknowledged; past the end, where the next one will lie.
+    /// Returns the first entry at or after `from` that the cursor has not acknowledged. Past the end, returns the
+    /// position of the next entry to be added.
     #[must_use]
     pub fn next_unacked(&self, id: CursorId, from: Position) -> Position {
         match self.cursors.get(&id) {
@@ -333,8 +339,8 @@ impl ManagedLedger {
         }
     }
 
-    /// How many entries the cursor has not acknowledged in whole: exact. (How many messages they hold only reading them
-    /// tells: [`ManagedLedger::scan`].)
+    /// Returns the exact number of entries that the cursor has not fully acknowledged. Counting their messages requires
+    /// reading them; see [`ManagedLedger::scan`].
     #[must_use]
     pub fn backlog_entries(&self, id: CursorId) -> u64 {
         let Some(slot) = self.cursors.get(&id) else { return 0 };
@@ -342,19 +348,20 @@ impl ManagedLedger {
         self.line.count(acks.mark_delete(), self.last_confirmed()).saturating_sub(acks.acked_entries())
     }
 
-    /// How the cursor stands, with at most so many ranges.
+    /// Returns the cursor's statistics, with at most `max_ranges` acknowledged ranges.
     #[must_use]
     pub fn cursor_stats(&self, id: CursorId, max_ranges: usize) -> Option<CursorStats> {
         Some(self.cursors.get(&id)?.cursor.stats(max_ranges, self.opened_unix_ms))
     }
 
-    /// The `n`th entry, counted from 1, that the cursor has not acknowledged in whole; `None` if there are fewer.
+    /// Returns the `n`th entry, counted from 1, that the cursor has not fully acknowledged, or `None` if there are
+    /// fewer.
     #[must_use]
     pub fn nth_unacked(&self, id: CursorId, n: u64) -> Option<Position> {
         self.cursors.get(&id)?.cursor.acks.nth_unacked(n, &self.line)
     }
 
-    /// How many runs of acknowledged entries there are behind the mark-delete position.
+    /// Returns the number of acknowledged ranges after the mark-delete position.
     #[must_use]
     pub fn acked_ranges(&self, id: CursorId) -> usize {
         self.cursors.get(&id).map_or(0, |slot| slot.cursor.acks.range_count())
@@ -386,7 +393,7 @@ impl ManagedLedger {
     }
 
     pub(super) fn cursor_answered(&mut self, now: Now, answer: Answer, out: &mut Effects) {
-        // Nobody's: an answer for a ledger, or from a time, that is over.
+        // A response that belongs to no cursor is stale: its ledger is no longer being written.
         let Some(id) = self.writer_of(answer.ledger()) else { return };
         if self.is_over() || self.cursors.get(&id).is_none_or(|slot| slot.phase != Phase::Live) {
             return;
@@ -428,7 +435,7 @@ impl ManagedLedger {
             && let Err(error) = &created
         {
             let cursor = &slot.cursor.name;
-            tracing::warn!(managed_ledger = %self.name, cursor, %error, "cannot create a cursor ledger; its node is used until that works");
+            tracing::warn!(managed_ledger = %self.name, cursor, %error, "cannot create a cursor ledger; storing the cursor in its metadata node until that works");
         }
         let wanted = !self.is_over() && self.cursors.get(&id).is_some_and(|slot| slot.phase == Phase::Live);
         if wanted {
@@ -456,11 +463,11 @@ impl ManagedLedger {
             }
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
                 let name = slot.cursor.name.clone();
-                return self.fence(format!("the node of cursor `{name}` was changed by somebody else"), out);
+                return self.fence(format!("the metadata node of cursor `{name}` was changed by another client"), out);
             }
             Err(error) => {
                 if slot.failed_puts.failed() {
-                    tracing::warn!(managed_ledger = %self.name, cursor = %slot.cursor.name, error = %Chain(&error), "cannot write the cursor's node, trying again");
+                    tracing::warn!(managed_ledger = %self.name, cursor = %slot.cursor.name, error = %Chain(&error), "cannot write the cursor's metadata node, trying again");
                 }
                 None
             }
@@ -471,7 +478,7 @@ impl ManagedLedger {
         }
     }
 
-    /// Lets a cursor's core decide, and runs what it asks for.
+    /// Calls `decide` on a cursor's state machine, and starts the tasks that it requests.
     pub(super) fn with_cursor<R>(
         &mut self,
         id: CursorId,
@@ -527,7 +534,7 @@ impl ManagedLedger {
     }
 }
 
-/// What a cursor's core sees of its managed ledger.
+/// The parts of the managed ledger that a cursor's state machine needs.
 pub(super) struct Around<'a> {
     pub owner: u64,
     pub config: &'a ManagedLedgerConfig,

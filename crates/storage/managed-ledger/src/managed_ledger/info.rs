@@ -1,5 +1,5 @@
-//! `ManagedLedgerInfo`, the node that says which ledgers there are: one compare-and-set at a time, repeated until it is
-//! settled. Rollover, recovery, trimming and termination are changes of it.
+//! Updates of `ManagedLedgerInfo`, the metadata node that lists the ledgers. One compare-and-set runs at a time, and is
+//! retried until its outcome is known. Rollover, recovery, trimming and termination all change this node.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
@@ -15,47 +15,48 @@ use crate::line::Part;
 use crate::task::PutError;
 use crate::unknown::MANAGED_LEDGER_INFO;
 
-/// Ours: the index of the next message when the node was written, so that trimming everything does not reset it.
+/// Hulse's property for the index of the next message at the time the node was written. It keeps the index from
+/// restarting when all entries are trimmed.
 pub(crate) const NEXT_INDEX: &str = "hulse.next-index";
 
 pub(super) struct InfoPut {
-    /// Sealed before the node is written.
+    /// A ledger to seal before the node is written, with its last entry and length.
     close: Option<(LedgerId, EntryId, u64)>,
     value: Bytes,
     then: Then,
-    /// The last attempt failed; try again then (monotonic milliseconds).
+    /// When to retry after a failed attempt, in monotonic milliseconds.
     retry_at: Option<u64>,
 }
 
 impl InfoPut {
-    /// Whether an attempt is on its way.
+    /// Returns whether an attempt is in flight.
     pub(super) fn is_running(&self) -> bool {
         self.retry_at.is_none()
     }
 }
 
-/// What [`ManagedLedger::order_trim`] leaves.
+/// Selects the ledgers that [`ManagedLedger::request_trim`] keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
-    /// What is not consumed, and what retention keeps.
+    /// Keeps unconsumed ledgers and those within the retention policy.
     Retained,
-    /// What is not consumed.
+    /// Keeps only unconsumed ledgers, ignoring the retention policy.
     Unconsumed,
 }
 
-/// What the written node means.
+/// The change that takes effect once the node is written.
 enum Then {
-    /// `sealed` is closed, or gone if it was empty; adds go to `next`.
+    /// Ledger `sealed` is closed, or dropped if it was empty, and adds go to `next`.
     Switched {
         sealed: LedgerId,
         part: Part,
         next: Box<Appender>,
         recovered: bool,
     },
-    /// These are no longer named: they may be deleted.
+    /// These ledgers are no longer listed and can be deleted.
     Trimmed {
         ledgers: Vec<LedgerId>,
-        /// Who ordered it.
+        /// Tokens of the trim requests that this change completes.
         tokens: Vec<u64>,
     },
     Terminated {
@@ -68,12 +69,12 @@ enum Then {
 }
 
 impl ManagedLedger {
-    /// Closes the drained open ledger and goes on in the next one.
+    /// Closes the drained open ledger and continues in the next one.
     pub(super) fn switch(&mut self, now: Now, out: &mut Effects) {
         let Writing::Open { appender, roll: Roll::Ready(next), .. } =
             std::mem::replace(&mut self.writing, Writing::Switching)
         else {
-            unreachable!("asked for by the caller");
+            unreachable!("the caller checked that the next ledger is ready");
         };
         let sealed = appender.ledger();
         let close = (sealed, appender.last_confirmed(), appender.length());
@@ -81,7 +82,7 @@ impl ManagedLedger {
         self.put_switched(sealed, part, next, Some(close), out);
     }
 
-    /// Takes over what recovery found, and goes on in the next ledger.
+    /// Records the result of recovery and the next ledger in the node.
     pub(super) fn name_recovered(&mut self, now: Now, found: Recovered, next: Box<Appender>, out: &mut Effects) {
         let Writing::Recovering { ledger, .. } = self.writing else { return };
         let part = Part {
@@ -95,7 +96,7 @@ impl ManagedLedger {
             return self
                 .fence(format!("ledger {ledger} lost confirmed entries: {} of {known} are left", part.entries), out);
         }
-        // Adds whose outcome was unknown may be there, with the indexes they were given.
+        // Adds with an unknown outcome may have been recovered, with the indexes that they were given.
         self.confirmed_index = self.confirmed_index.max(found.next_index.unwrap_or(0));
         self.sent_index = self.confirmed_index;
         self.put_switched(ledger, part, next, None, out);
@@ -117,8 +118,9 @@ impl ManagedLedger {
         self.start_put(info, close, Then::Switched { sealed, part, next, recovered }, out);
     }
 
-    /// Deletes what all durable cursors have consumed, ledger by ledger, now and not at the next [`ManagedLedger::tick`]. The ledger that
-    /// takes the adds stays. [`Effect::AckDone`] tells when the others are no longer part of the topic, also if there were none.
+    /// Deletes the ledgers that all durable cursors have consumed, without waiting for the next
+    /// [`ManagedLedger::tick`]. The open ledger always stays. [`Effect::AckDone`] follows when the ledgers are no
+    /// longer part of the topic, even if there were none.
     pub fn order_trim(&mut self, now: Now, kept: Kept, token: u64, out: &mut Effects) {
         let refused = match &self.writing {
             Writing::Fenced { reason } => Some(CursorError::Fenced { reason: reason.clone() }),
@@ -133,7 +135,8 @@ impl ManagedLedger {
         self.trim(now, out);
     }
 
-    /// Deletes consumed ledgers that retention does not keep, or nobody wants kept.
+    /// Deletes the consumed ledgers that are outside the retention policy, or all consumed ledgers if a trim request
+    /// asks for that.
     pub(super) fn trim(&mut self, now: Now, out: &mut Effects) {
         if self.info_put.is_some()
             || self.closing.is_some()
@@ -159,7 +162,7 @@ impl ManagedLedger {
         out.extend(tokens.into_iter().map(|token| Effect::AckDone { token, result: result.clone() }));
     }
 
-    /// Nothing more is written: whoever waits for the node hears it.
+    /// Abandons all node writes, and fails the requests that are waiting for them.
     pub(super) fn give_up_info(&mut self, error: &CursorError, out: &mut Effects) {
         let mut tokens: Vec<u64> = self.ordered_trims.take_all().into_iter().map(|(_, token)| token).collect();
         match self.info_put.take().map(|put| put.then) {
@@ -170,7 +173,8 @@ impl ManagedLedger {
         self.answer(tokens, &Err(error.clone()), out);
     }
 
-    /// Before the first entry that is not being trimmed: no cursor may start, or go back, to before it.
+    /// Returns the position before the first entry that is not being trimmed. No cursor may be created at or reset to
+    /// an earlier position.
     pub(super) fn kept_start(&self) -> Position {
         let trimming = match self.info_put.as_deref() {
             Some(InfoPut { then: Then::Trimmed { ledgers, .. }, .. }) => ledgers.as_slice(),
@@ -181,8 +185,8 @@ impl ManagedLedger {
         first.map_or(end, |ledger| end.min(Position { ledger, entry: EntryId::NONE }))
     }
 
-    /// Sets properties of the topic, or removes those without a value; [`Effect::AckDone`] tells when that is durable. At most
-    /// one change of the node runs at a time: `false` means "not now, try again".
+    /// Sets properties of the topic, and removes those without a value. [`Effect::AckDone`] follows when the change is
+    /// durable. Only one change of the node runs at a time, so this returns `false` if the caller must try again later.
     #[must_use]
     pub fn change_properties(&mut self, changes: &[(String, Option<String>)], token: u64, out: &mut Effects) -> bool {
         let ready = matches!(
@@ -204,12 +208,12 @@ impl ManagedLedger {
         matches!(self.info_put.as_deref(), Some(InfoPut { then: Then::Terminated { .. }, .. }))
     }
 
-    /// Puts the end of the topic into the node, closing the drained open ledger.
+    /// Closes the drained open ledger and records the termination in the node.
     pub(super) fn put_terminated(&mut self, now: Now, out: &mut Effects) {
         let (Writing::Open { appender, .. } | Writing::Refusing { appender, .. }) =
             std::mem::replace(&mut self.writing, Writing::Switching)
         else {
-            unreachable!("asked for by the caller");
+            unreachable!("the caller checked that a ledger is open");
         };
         let ledger = appender.ledger();
         let close = (ledger, appender.last_confirmed(), appender.length());
@@ -236,7 +240,7 @@ impl ManagedLedger {
         opening::path_of(&self.name)
     }
 
-    /// As the node holds it.
+    /// Encodes `info` and the preserved unknown fields as the value of the node.
     pub(super) fn value_of(&self, info: &ManagedLedgerInfo) -> Bytes {
         MANAGED_LEDGER_INFO.with_unknown(info.encode_to_vec(), &self.unknown).into()
     }
@@ -248,7 +252,7 @@ impl ManagedLedger {
         then: Then,
         out: &mut Effects,
     ) {
-        assert!(self.info_put.is_none(), "two changes of one node");
+        assert!(self.info_put.is_none(), "only one write to the metadata node may be in flight");
         let put = Box::new(InfoPut { close, value: self.value_of(&info), then, retry_at: None });
         self.run_put(&put, out);
         self.info_put = Some(put);
@@ -283,15 +287,15 @@ impl ManagedLedger {
                 self.info_is(now, put.then, out);
             }
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
-                self.fence(format!("node {} was changed by somebody else", self.path()), out);
+                self.fence(format!("metadata node {} was changed by another client", self.path()), out);
             }
             Err(PutError::Close(error @ ledger::LedgerError::ClosedElsewhere { .. })) => {
-                self.fence(format!("the open ledger was closed by somebody else ({error})"), out);
+                self.fence(format!("the open ledger was closed by another client ({error})"), out);
             }
-            // The node may say either: nothing else may be tried before this one is settled.
+            // The node may hold the old or the new value, so no other change may be tried until this one is settled.
             Err(error) => {
                 if self.failed_puts.failed() {
-                    tracing::warn!(managed_ledger = %self.name, error = %Chain(&error), "cannot write the managed ledger's node, trying again");
+                    tracing::warn!(managed_ledger = %self.name, error = %Chain(&error), "cannot write the managed ledger's metadata node, trying again");
                 }
                 put.retry_at = Some(now.monotonic_ms + RETRY_MS);
                 self.info_put = Some(put);
@@ -326,7 +330,7 @@ impl ManagedLedger {
                     out.push(delete_ledger(ledger));
                 }
                 self.cache.drop_before(self.line.start());
-                // Non-durable cursors hold nothing back: they go on behind what is gone.
+                // Non-durable cursors do not prevent trimming, so move them past the trimmed ledgers.
                 self.cursors.values_mut().for_each(|slot| slot.cursor.acks.settle(&self.line));
                 self.answer(tokens, &Ok(()), out);
             }
@@ -345,7 +349,7 @@ impl ManagedLedger {
     }
 }
 
-/// Ledgers without entries are not kept.
+/// Updates a ledger in the list, or removes it if it has no entries.
 fn replace(line: &mut Line, ledger: LedgerId, part: &Part) {
     if part.entries == 0 {
         line.remove(ledger);

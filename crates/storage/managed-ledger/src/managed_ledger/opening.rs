@@ -1,4 +1,5 @@
-//! Opening: load the node, end the last owner's ledger, name a new one, find the cursors. And deleting it all.
+//! Opening a managed ledger: loads its node, recovers the previous owner's ledger, records a new ledger and loads the
+//! cursors. This module also deletes managed ledgers.
 
 use std::borrow::Cow;
 
@@ -19,29 +20,30 @@ use crate::line::Part;
 use crate::task::{self, Context};
 use crate::unknown::{MANAGED_CURSOR_INFO, MANAGED_LEDGER_INFO};
 
-/// So many cursors are loaded, or ledgers deleted, side by side.
+/// Number of cursors loaded, or ledgers deleted, concurrently.
 const AT_ONCE: usize = 32;
 
 /// How to open a managed ledger.
 #[derive(Clone, Debug)]
 pub struct OpenOptions {
-    /// Comes back in every `AddOp::owner` and `AddDone::owner`: the topic's key in its shard.
+    /// The topic's key in its shard. It is passed in every `AddOp::owner` and returned in `AddDone::owner`.
     pub owner: u64,
-    /// Whether to create it if it is not there.
+    /// Whether to create the managed ledger if it does not exist.
     pub create_if_missing: bool,
-    /// `None`: those of the [`Context`].
+    /// The settings, or `None` for those of the [`Context`].
     pub config: Option<Arc<ManagedLedgerConfig>>,
-    /// Stored with a new managed ledger; ignored for one that exists.
+    /// Properties to store with a new managed ledger. They are ignored if it already exists.
     pub properties: Vec<(String, String)>,
     pub now: Now,
 }
 
+/// Why a managed ledger could not be opened, inspected or deleted.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("no managed ledger `{name}`")]
     NotFound { name: String },
-    /// Another broker opens or changes it at the same time.
-    #[error("managed ledger `{name}` was changed by somebody else while it was being opened")]
+    /// Another broker opened or changed the managed ledger concurrently.
+    #[error("managed ledger `{name}` was changed by another client while it was being opened")]
     Contended { name: String },
     #[error("cannot use metadata node `{path}`")]
     Metadata {
@@ -49,13 +51,13 @@ pub enum OpenError {
         #[source]
         source: MetadataError,
     },
-    #[error("cannot understand metadata node `{path}`")]
+    #[error("cannot decode metadata node `{path}`")]
     Format {
         path: String,
         #[source]
         source: FormatError,
     },
-    /// Its entries may be there and nowhere else.
+    /// A ledger was offloaded, and its entries may exist only in tiered storage.
     #[error(
         "ledger {ledger} of `{name}` is in tiered storage, which is not supported yet: its topic needs a broker that can read it"
     )]
@@ -76,16 +78,16 @@ pub struct StoredManagedLedger {
     pub cursors: Vec<StoredCursor>,
 }
 
-/// The node of a cursor.
+/// The metadata node of a cursor.
 #[derive(Clone, Debug)]
 pub struct StoredCursor {
-    /// Plain.
+    /// The subscription's name, not URL-encoded.
     pub name: String,
     pub stat: Stat,
     pub info: ManagedCursorInfo,
 }
 
-/// What is stored with each ledger, so that operators can tell whose it is.
+/// Returns the custom metadata of a new ledger, which shows operators the topic and cursor that it belongs to.
 pub(crate) fn custom_metadata(
     config: &ManagedLedgerConfig,
     managed_ledger: &str,
@@ -101,8 +103,8 @@ pub(crate) fn custom_metadata(
     custom
 }
 
-/// The first ledger whose entries are not, or soon will not be, in BookKeeper. (An offload that began and did not end has changed
-/// nothing.)
+/// Returns the first offloaded ledger, whose entries are no longer in BookKeeper or soon will not be. An incomplete
+/// offload does not count, because it has changed nothing.
 fn offloaded(info: &ManagedLedgerInfo) -> Option<LedgerId> {
     let is_offloaded = |ledger: &&LedgerInfo| {
         ledger.offload_context.as_ref().is_some_and(|context| context.complete() || context.bookkeeper_deleted())
@@ -117,17 +119,19 @@ pub(super) fn path_of(name: &str) -> String {
 impl ManagedLedger {
     /// Opens (or creates) the managed ledger `/managed-ledgers/<name>`.
     ///
-    /// The last owner's open ledger is fenced and closed, a new one is created and named in the node by compare-and-set: on
-    /// return no earlier owner can get another add confirmed. A plain future: no runtime is needed.
+    /// The previous owner's open ledger is fenced and closed, and a new one is created and recorded in the node by
+    /// compare-and-set. On return, no earlier owner can get another add confirmed. The future needs no particular
+    /// runtime.
+    ///
     /// # Errors
-    /// After an error nothing of it is open; trying again is safe.
+    /// After an error the managed ledger is not open, and it is safe to try again.
     pub async fn open(context: &Context, name: &str, options: OpenOptions) -> Result<ManagedLedger, OpenError> {
         let path = path_of(name);
         let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
         let ledger_error = |source| OpenError::Ledger { name: name.to_owned(), source };
 
         let node = context.metadata.get(&path).await.map_err(metadata_error)?;
-        // A node without a value is only the parent of others.
+        // A node without a value is merely the parent of other nodes.
         let node = node.filter(|node| !node.value.is_empty() || options.create_if_missing);
         let (mut info, unknown, version, created_ms) = match node {
             Some(node) => {
@@ -149,7 +153,7 @@ impl ManagedLedger {
 
         let stored_index = info.properties.iter().find(|property| property.key == NEXT_INDEX);
         let mut next_index: u64 = stored_index.and_then(|property| property.value.parse().ok()).unwrap_or(0);
-        // It is made anew whenever the node is written.
+        // The property is regenerated whenever the node is written.
         info.properties.retain(|property| property.key != NEXT_INDEX);
         let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
         let mut line = Line::default();
@@ -167,7 +171,7 @@ impl ManagedLedger {
                     offload_context: ledger_info.offload_context.map(Box::new),
                 }
             } else {
-                // Open, as far as the node knows: the end is where recovery finds it.
+                // The node lists this ledger as open, so recovery determines its last entry.
                 let found = task::recover(context, ledger, None).await.map_err(ledger_error)?;
                 next_index = next_index.max(found.next_index.unwrap_or(0));
                 measured = Some(ledger);
@@ -184,7 +188,7 @@ impl ManagedLedger {
                 empty.push(ledger);
             }
         }
-        // The index goes on after the last entry, also if the owner before did not store it in the node.
+        // The index continues after the last entry, even if the previous owner did not store it in the node.
         let last = line.last();
         if !last.entry.is_none() && measured != Some(last.ledger) {
             let found = task::next_index_at(context, last.ledger, last.entry).await.map_err(ledger_error)?;
@@ -236,12 +240,12 @@ impl ManagedLedger {
         if let Some(appender) = &appender {
             opened.line.insert(appender.ledger(), Part::default());
         }
-        // Also for a terminated one: the version tells an owner before us that it is over.
+        // Write the node even for a terminated topic, because the new version fences earlier owners.
         let value = opened.value_of(&opened.info_of(&opened.line, terminated));
         match task::put(&*context.metadata, &path, value, version).await {
             Ok(stat) => opened.info_version = stat.version,
             Err(source) => {
-                // A new ledger that the node may name must stay.
+                // After any other error the node may list the new ledger, so it must not be deleted.
                 if source.is_bad_version()
                     && let Some(appender) = &appender
                 {
@@ -265,7 +269,8 @@ impl ManagedLedger {
         let path = self.path();
         let children = context.metadata.children(&path).await.map_err(|source| OpenError::Metadata { path, source })?;
         for children in children.chunks(AT_ONCE) {
-            // None is given up half-way: its write might land after that of the next attempt.
+            // Wait for every load, even after an error: the write of a cancelled load might land after that of the next
+            // attempt.
             for loaded in join_all(children.iter().map(|child| self.load_cursor(context, child))).await {
                 let Some(cursor) = loaded? else { continue };
                 self.last_cursor += 1;
@@ -275,8 +280,10 @@ impl ManagedLedger {
         Ok(())
     }
 
-    /// Its node gets a new version before it is believed: an owner before us, who may still run and not know that it is over, can no
-    /// longer change it. Its next attempt fences it, and not us. `None`: it was deleted meanwhile.
+    /// Loads a cursor, or returns `None` if it was deleted in the meantime.
+    ///
+    /// The node is rewritten to increase its version before its content is trusted. A previous owner that is still
+    /// running can then no longer change it: its next write fences that owner instead of this one.
     async fn load_cursor(&self, context: &Context, child: &str) -> Result<Option<Cursor>, OpenError> {
         let metadata_error = |path: &str, source| OpenError::Metadata { path: path.to_owned(), source };
         let path = format!("{}/{child}", self.path());
@@ -301,18 +308,17 @@ impl ManagedLedger {
                 Ok(Some((replay, damage))) => {
                     if let Some(error) = damage {
                         tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %Chain(&error),
-                                "part of a cursor's ledger is lost: messages that were acknowledged last are repeated, and if the cursor was \
-                                 moved back last, that has to be done again");
+                                "part of a cursor ledger is lost: the most recently acknowledged messages are redelivered, and a recent seek or reset of the cursor has to be repeated");
                     }
                     let (acks, attached) = replay.finish();
                     store.set_attached(attached);
                     acks
                 }
-                // Nothing was ever written there: the node has the position.
+                // The ledger was never written to, so the node has the position.
                 Ok(None) => acks_of_info(&info, &self.line),
                 Err(ReplayError::Gone(error) | ReplayError::Damaged(error)) => {
                     tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %Chain(&error),
-                            "cursor ledger is unreadable: falling back to the position in the node, messages will be repeated");
+                            "cursor ledger is unreadable: falling back to the position in the metadata node, messages will be redelivered");
                     acks_of_info(&info, &self.line)
                 }
                 Err(ReplayError::Later(source)) => {
@@ -324,7 +330,8 @@ impl ManagedLedger {
         Ok(Some(Cursor::new(name, acks, Some(store))))
     }
 
-    /// What is stored of a managed ledger, open or not; `None` if there is none.
+    /// Reads the stored metadata of a managed ledger and its cursors, whether it is open or not. Returns `None` if it
+    /// does not exist.
     pub async fn stored(store: &dyn MetadataStore, name: &str) -> Result<Option<StoredManagedLedger>, OpenError> {
         let path = path_of(name);
         let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
@@ -335,7 +342,7 @@ impl ManagedLedger {
         for child in store.children(&path).await.map_err(metadata_error)? {
             let path = format!("{path}/{child}");
             let node = store.get(&path).await.map_err(|source| OpenError::Metadata { path: path.clone(), source })?;
-            // Deleted meanwhile.
+            // Skip a cursor that was deleted in the meantime.
             let Some(node) = node else { continue };
             let info = decode_node::<ManagedCursorInfo>(&node.value)
                 .map_err(|source| OpenError::Format { path: path.clone(), source })?;
@@ -345,15 +352,18 @@ impl ManagedLedger {
         Ok(Some(StoredManagedLedger { stat: node.stat, info, cursors }))
     }
 
-    /// Deletes a managed ledger that nobody has open: cursors, node, then all ledgers. No error if there is none.
+    /// Deletes a managed ledger that no broker has open: first its cursors, then its node, then all its ledgers. A
+    /// missing managed ledger is not an error.
     ///
-    /// What fails half-way is either still named by the node (call it again) or garbage without a name.
+    /// After a partial failure, each remaining ledger is either still listed in a node, and another call deletes it, or
+    /// is unreferenced garbage.
     pub async fn delete(context: &Context, name: &str) -> Result<(), OpenError> {
         Self::delete_from(context, name, None).await
     }
 
-    /// The same after it was closed at this [`ManagedLedger::version`]: [`OpenError::Contended`], and nothing is deleted, if somebody
-    /// else has had it open since. An owner who does not know yet that it is over must not delete what the next one serves.
+    /// Works like [`ManagedLedger::delete`] for a managed ledger that was closed at this [`ManagedLedger::version`]. If
+    /// another broker has opened it since, this fails with [`OpenError::Contended`] and deletes nothing, so that a
+    /// stale owner cannot delete a topic that the next owner serves.
     pub async fn delete_closed(context: &Context, name: &str, version: i64) -> Result<(), OpenError> {
         Self::delete_from(context, name, Some(version)).await
     }
@@ -369,11 +379,12 @@ impl ManagedLedger {
         }
         let info = decode_node::<ManagedLedgerInfo>(&node.value)
             .map_err(|source| OpenError::Format { path: path.clone(), source })?;
-        // What lies in tiered storage would stay there for ever.
+        // Deleting it would leave the offloaded data in tiered storage forever.
         if let Some(ledger) = offloaded(&info) {
             return Err(OpenError::Offloaded { name: name.to_owned(), ledger });
         }
-        // Whoever opens it at the same time fails here or there, before any of its cursors goes.
+        // Increase the version first. With a concurrent open, one of the two operations then fails before any cursor is
+        // deleted.
         node.stat = match context.metadata.put(&path, node.value.clone(), Expected::Version(found)).await {
             Err(error) if error.is_bad_version() => return Err(contended()),
             claimed => claimed.map_err(metadata_error)?,
@@ -400,9 +411,9 @@ impl ManagedLedger {
 }
 
 enum ReplayError {
-    /// The ledger is not there or not understood: it never will be.
+    /// The ledger is permanently missing or undecodable.
     Gone(LedgerError),
-    /// That is so for one of its entries.
+    /// One entry of the ledger is permanently lost or corrupt.
     Damaged(LedgerError),
     Later(LedgerError),
 }
@@ -422,8 +433,8 @@ impl From<LedgerError> for ReplayError {
     }
 }
 
-/// Fences a cursor ledger and reads back to its last complete snapshot. Entries that are damaged are left out, and the error of one of
-/// them is returned, too: what they acknowledge then is not acknowledged.
+/// Fences a cursor ledger and replays it from its last complete snapshot. Corrupt entries are skipped, so their
+/// acknowledgements are lost, and the error of one of them is returned with the result.
 async fn replay<'a>(
     context: &Context,
     ledger: LedgerId,
@@ -457,7 +468,7 @@ async fn replay<'a>(
             read => read?,
         };
         for entry in &entries {
-            // An entry of another version that is not understood holds acknowledgements that are repeated, no more.
+            // Skipping an entry that cannot be decoded, such as one of another version, only causes redeliveries.
             if let Ok(info) = PositionInfo::decode(&entry.data[..]) {
                 replay.add(&info);
             }
@@ -471,6 +482,6 @@ const REPLAY_BYTES: usize = 1 << 20;
 
 async fn remove(context: &Context, ledger: LedgerId) {
     if let Err(error) = context.ledgers.delete(ledger).await {
-        tracing::warn!(%ledger, %error, "cannot delete ledger; it stays as garbage");
+        tracing::warn!(%ledger, %error, "cannot delete ledger; it remains as an orphan ledger");
     }
 }

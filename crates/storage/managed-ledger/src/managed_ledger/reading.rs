@@ -1,4 +1,4 @@
-//! Reading confirmed entries: from the cache, or from the bookies with one read for all who wait for it.
+//! Reads confirmed entries from the cache, or from bookies with one read shared by all readers that wait for it.
 
 use bookkeeper_proto::EntryId;
 use ledger::LedgerError;
@@ -7,7 +7,7 @@ use super::*;
 use crate::effect::{Lost, ReadError};
 use crate::entry::Entry;
 
-/// How much one read may bring; at least one entry comes, however large.
+/// Limits of one read. At least one entry is returned, however large it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadLimit {
     pub max_entries: usize,
@@ -17,7 +17,7 @@ pub struct ReadLimit {
 /// The answer to [`ManagedLedger::read`].
 #[derive(Debug)]
 pub enum Read {
-    /// In order, at least one. Go on at [`Position::next_entry`] of the last one.
+    /// One or more entries in order. Continue at [`Position::next_entry`] of the last one.
     Ready(Vec<Entry>),
     /// An [`Effect::EntriesRead`] for the same reader will follow.
     Pending,
@@ -25,15 +25,15 @@ pub enum Read {
     AtEnd,
 }
 
-/// Entries that readers were given, and their bytes.
+/// Counts of the entries read, and their bytes, by source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadCounts {
     pub cached: u64,
     pub cached_bytes: u64,
-    /// From bookies.
+    /// Number of entries read from bookies.
     pub fetched: u64,
     pub fetched_bytes: u64,
-    /// Entries that left the cache because there was no room for them.
+    /// Number of entries evicted because the cache budget was exceeded.
     pub evicted: u64,
 }
 
@@ -51,19 +51,19 @@ struct Waiting {
     limit: ReadLimit,
 }
 
-/// Reads from bookies are kept up to so many times `read_bytes`, for others who read the same backlog.
+/// Entries read from bookies are cached up to this many times `read_bytes`, for other readers of the same backlog.
 const KEPT_READS: usize = 4;
 
 impl ManagedLedger {
     /// Reads confirmed entries from the first one at or after `from`.
     ///
-    /// `reader` is any number the caller knows the reader by; entries that all readers have passed leave the cache, so
-    /// [`ManagedLedger::forget_reader`] when one goes.
+    /// `reader` is any number by which the caller identifies the reader. Entries leave the cache when all readers have
+    /// passed them, so call [`ManagedLedger::forget_reader`] when a reader is gone.
     pub fn read(&mut self, reader: u64, from: Position, limit: ReadLimit, out: &mut Effects) -> Read {
         self.read_through(reader, from, Position::LATEST, limit, out)
     }
 
-    /// The same for a reader who may not go beyond `last`: behind it is the end for him, whatever is confirmed there.
+    /// Works like [`ManagedLedger::read`], but treats `last` as the end of the log even if later entries are confirmed.
     pub fn read_through(
         &mut self,
         reader: u64,
@@ -88,17 +88,17 @@ impl ManagedLedger {
         Read::Pending
     }
 
-    /// Since the last time that this was asked.
+    /// Returns the counts since the previous call, and resets them.
     pub fn take_read_counts(&mut self) -> ReadCounts {
         ReadCounts { evicted: std::mem::take(&mut self.cache.evicted), ..std::mem::take(&mut self.counts) }
     }
 
-    /// Decides the entry's consumer on a Key_Shared subscription.
+    /// Returns the hash of the entry's key, which selects its consumer on a Key_Shared subscription.
     pub fn key_hash(&mut self, entry: &Entry) -> u32 {
         self.cache.key_hash(entry)
     }
 
-    /// The reader is gone; an answer it still waits for may come nevertheless.
+    /// Removes a reader. It may still receive the result of a read that was pending.
     pub fn forget_reader(&mut self, reader: u64) {
         self.readers.remove(&reader);
         if self.readers.is_empty() {
@@ -127,11 +127,12 @@ impl ManagedLedger {
         entries
     }
 
-    /// The reader asks from `position` on: the tail before what everybody asks for need not be kept. (What a reader got may
-    /// be more than it can hand on at once, so only its next question tells how far it is.)
+    /// Records that the reader now reads from `position`, and drops cached entries that all readers have passed. A
+    /// reader may receive more than it can dispatch at once, so only its next request shows its progress.
     fn moved(&mut self, reader: u64, position: Position) {
         let was = self.readers.insert(reader, position);
-        // With many readers the first look mostly finds one that is still where this one was.
+        // If another reader is still at the old position, the minimum is unchanged. With many readers, the search
+        // usually finds one at once.
         if was.is_some_and(|was| was == position || self.readers.values().any(|other| *other == was)) {
             return;
         }
@@ -149,7 +150,7 @@ impl ManagedLedger {
             return;
         }
         let entries = self.line.get(ledger).map_or(0, |part| part.entries as i64);
-        // A little ahead of what was asked for: the same reader, or the next one, goes on from there.
+        // Read a little ahead, because this reader or another one will continue from there.
         let wanted = (waiting.limit.max_entries as i64).clamp(64, 4096);
         let last = EntryId((entry.0 + wanted - 1).min(entries - 1));
         let max_bytes = self.config.read_bytes;
@@ -197,14 +198,15 @@ impl ManagedLedger {
         );
         let served: Vec<Entry> = fitting.map(|(_, entry)| entry.clone()).collect();
         if served.is_empty() {
-            // The bytes ran out before this one's turn.
+            // The byte limit ended the read before this reader's first entry.
             self.read_from_bookies(waiting, out);
         } else {
             out.push(Effect::EntriesRead { reader: waiting.reader, from: waiting.from, result: Ok(served) });
         }
     }
 
-    /// The error is about the first entry: who waits for a later one asks for that.
+    /// Fails the readers of the first entry, which is the one that the error is about. Readers of later entries start a
+    /// new read.
     fn fail_reads(&mut self, read: PendingRead, error: Option<LedgerError>, out: &mut Effects) {
         let (told, others): (Vec<Waiting>, Vec<Waiting>) =
             read.waiting.into_iter().partition(|waiting| waiting.from.entry == read.first);
@@ -218,8 +220,9 @@ impl ManagedLedger {
         others.into_iter().for_each(|waiting| self.read_from_bookies(waiting, out));
     }
 
-    /// Acknowledges what a read from `from` on said is lost, if that is configured ([`ManagedLedgerConfig::skips_lost_entries`]): the entry,
-    /// or what is left of its ledger. The first position behind it; `None`: nothing is skipped.
+    /// Acknowledges the data that a read at `from` reported as lost, if [`ManagedLedgerConfig::skips_lost_entries`] is
+    /// set: the entry, or the rest of its ledger. Returns the first position after the skipped data, or `None` if
+    /// nothing is skipped.
     pub fn skip_lost(
         &mut self,
         now: Now,

@@ -1,11 +1,11 @@
-//! Searches that have to read: by publish time, and for how many messages there are.
+//! Searches that have to read entries: by publish time, and to count messages.
 
 use super::*;
 use crate::effect::ReadError;
 use crate::find::{Scanned, Span};
 use crate::task::Purpose;
 
-/// A search under way.
+/// A search in progress.
 pub(super) struct Search {
     span: Span,
     wanted: Wanted,
@@ -18,13 +18,15 @@ enum Wanted {
 }
 
 impl ManagedLedger {
-    /// Looks for the last entry behind `after` that was published before `before_ms` (Unix milliseconds, by the producer's
-    /// clock), by halving: a dozen reads or two. Publish times that go back may hide one another. [`Effect::Found`] follows.
+    /// Finds the last entry after `after` that was published before `before_ms` (Unix milliseconds, by the producer's
+    /// clock). The binary search takes one or two dozen reads, and may miss entries whose publish times are out of
+    /// order. [`Effect::Found`] follows.
     pub fn find_published(&mut self, before_ms: u64, after: Position, token: u64, out: &mut Effects) {
         self.search(Wanted::Published { before_ms, after }, token, out);
     }
 
-    /// Counts what the cursor's first `max_entries` unacknowledged entries at or behind `from` hold, by reading them. [`Effect::Scanned`] follows.
+    /// Reads the cursor's first `max_entries` unacknowledged entries at or after `from`, and counts their messages.
+    /// [`Effect::Scanned`] follows.
     pub fn scan(&mut self, cursor: CursorId, from: Position, max_entries: u64, token: u64, out: &mut Effects) {
         self.search(Wanted::Contents { cursor, from, max_entries }, token, out);
     }
@@ -67,7 +69,8 @@ impl ManagedLedger {
         }
     }
 
-    /// A ledger that was trimmed meanwhile is no error: the search begins again without it.
+    /// Completes a search. If it failed and one of its ledgers was trimmed in the meantime, it restarts without that
+    /// ledger.
     fn settled<T>(
         &mut self,
         token: u64,
