@@ -1,5 +1,5 @@
-//! Seeking, readers, what operators do to subscriptions, and the end of a topic.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Seeks, readers, admin operations on subscriptions, and topic termination.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,12 +15,12 @@ use crate::world::{Client, World, ack, publish, publish_at, send, text, topic};
 
 const EXCLUSIVE: SubscriptionType = SubscriptionType::Exclusive;
 
-#[expect(clippy::disallowed_methods, reason = "as a client's clock")]
+#[expect(clippy::disallowed_methods, reason = "the test reads the clock as a client would")]
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-/// Publishes `a` at the first time, `b` at the second, …
+/// Publishes `a` with the first publish time, `b` with the second, and so on.
 async fn published_at(client: &mut Client, times: &[u64]) -> Vec<Position> {
     let producer = client.produce_to(TOPIC).await.unwrap();
     let mut positions = Vec::new();
@@ -97,14 +97,14 @@ async fn seeks_land_somewhere_wherever_they_point_and_survive_the_broker() {
         (Position::new(ledger, 3), 0),
         (Position::new(ledger, 999), 0),
         (Position::new(ledger + 1_000_000, 5), 0),
-        // Of a ledger that was never here, or is gone.
+        // A position in a ledger that never belonged to the topic, or was deleted.
         (Position::new(ledger - 1, 7), 3),
         (sent[2], 1),
     ] {
         seek(&consumer, &mut client, to(position)).await.unwrap();
         let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap();
         assert_eq!(stats.subscriptions["s"].msg_backlog, backlog, "{position}");
-        // What was answered is durable.
+        // A seek that was confirmed is durable.
         broker.shutdown().await;
         broker = world.start().await;
         client = Client::new(&broker);
@@ -124,7 +124,7 @@ async fn two_seeks_at_once_are_one_too_many() {
     let sent = send(&mut client, &producer, "a b").await;
     let consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
     let name = topic(TOPIC);
-    // The consumer's comes first and lasts until the bookie answers. The other one does not wait for it.
+    // The consumer's seek starts first and lasts until the bookie answers. The reset does not wait for it.
     *world.bookie.unanswered.lock() = Some(Vec::new());
     let (seeking, resetting) = tokio::join!(consumer.seek(to(sent[1])), async {
         let first = ResetTo { position: sent[0], batch_index: -1, excluded: false };
@@ -158,7 +158,7 @@ async fn readers_begin_at_ends_and_beyond_them() {
     let broker = world.start().await;
     let mut client = Client::new(&broker);
     type Start = fn(&[Position]) -> Option<Position>;
-    // The C++ client cannot say the whole of the largest entry id.
+    // The C++ client cannot express the full largest entry id.
     const LATEST: Position = Position::new(i64::MAX, (1 << 48) - 1);
     let cases: [(Start, InitialPosition, &str); 10] = [
         (|_| None, Earliest, "a b c d"),
@@ -198,7 +198,7 @@ async fn a_reader_that_seeks_comes_back_to_where_it_went() {
     assert_eq!(client.messages(4).await, "a b c d");
     for (target, expected) in [(to(sent[2]), "c d"), (SeekTo::PublishTime(200), "b c d"), (to(Position::LATEST), "")] {
         seek(&one, &mut client, target).await.unwrap();
-        // Wherever it says that it begins: it has been moved.
+        // The start position that the reader asks for is ignored, because the seek has moved it.
         one = reader(&mut client, TOPIC, None, InitialPosition::Earliest).await;
         one.flow(1000);
         let count = expected.split_whitespace().count();
@@ -221,7 +221,7 @@ async fn a_consumer_may_begin_at_a_time() {
         (false, 450, "b c d"),
         (true, 350, "c d"),
         (true, 900, "a b c d"),
-        // It is there already, and goes where this one wants it.
+        // The subscription already exists, and is moved to the time that this consumer asks for.
         (true, 250, "d"),
     ] {
         let mut request = client.consumer(TOPIC, if durable { "durable" } else { "reader" }, EXCLUSIVE);
@@ -297,7 +297,7 @@ async fn operators_skip_expire_and_reset() {
     let backlog = async |broker: &Broker| broker.topic_stats(&name).await.unwrap().subscriptions["s"].msg_backlog;
     assert_eq!(backlog(&broker).await, 4, "that message itself is its first");
 
-    // A consumer holds what it got; in between, single ones are acknowledged.
+    // The consumer has received two messages, and the second one is acknowledged individually.
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
     consumer.flow(2);
     assert_eq!(client.messages(2).await, "b c");
@@ -348,7 +348,7 @@ async fn operators_skip_expire_and_reset() {
     assert_eq!(kind(broker.expire_messages(&name, "s", older(1)).await), BrokerErrorKind::AlreadyExists);
     assert_eq!(kind(broker.skip(&name, "nobody", 1).await), BrokerErrorKind::SubscriptionNotFound);
 
-    // It is all stored, and the properties with it.
+    // All of this is durable, including the properties.
     broker.shutdown().await;
     let broker = world.start().await;
     assert_eq!(backlog(&broker).await, 0);
@@ -368,7 +368,7 @@ async fn what_is_connected_and_almost_caught_up_only_expires_what_is_old() {
     let older = |seconds| Expiry::OlderThan(Duration::from_secs(seconds));
     assert_eq!(kind(broker.expire_messages(&topic(TOPIC), "s", older(60)).await), BrokerErrorKind::AlreadyExists);
     broker.expire_all_messages(&topic(TOPIC), older(40)).await.unwrap();
-    // It has not read anything yet, and what has expired does not come.
+    // The consumer has not read anything yet, and the expired message is not delivered.
     consumer.flow(10);
     assert_eq!(client.messages(1).await, "b");
     broker.shutdown().await;
@@ -441,7 +441,7 @@ async fn a_batch_is_reset_into() {
 #[tokio::test]
 async fn who_has_a_part_of_a_ledger_s_first_batch_acknowledges_everything_before_the_ledger() {
     let world = World::new();
-    // A ledger for each broker.
+    // Each broker run writes its own ledger.
     for text in ["a b", "c"] {
         let broker = world.start().await;
         let mut client = Client::new(&broker);
@@ -497,7 +497,7 @@ async fn a_topic_ends_for_producers_at_once_and_for_consumers_when_they_have_eve
         }
     }
 
-    // For ever, and for those who come later.
+    // Termination is permanent, and also applies to clients that connect later.
     broker.shutdown().await;
     let broker = world.start().await;
     let mut client = Client::new(&broker);
@@ -523,7 +523,7 @@ async fn who_comes_while_a_subscription_moves_waits_for_that() {
     let mut consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
     for (target, expected) in [(sent[1], "b c"), (sent[2], "c"), (sent[0], "a b c")] {
         let request = client.consumer(TOPIC, "s", EXCLUSIVE);
-        // In this order: a second exclusive consumer is let in because the first one is closed by then.
+        // The order matters: the second exclusive consumer is accepted because the seek has closed the first by then.
         let (moved, back) = tokio::join!(consumer.seek(to(target)), broker.subscribe(request));
         moved.unwrap();
         consumer = back.unwrap();
@@ -633,7 +633,7 @@ async fn operations_on_a_partitioned_topic_reach_each_partition_or_want_one() {
     broker.shutdown().await;
 }
 
-/// Clients wait in vain for what is refused with an error of its own; a closed producer comes back and learns why.
+/// Clients would wait forever after a dedicated send error, whereas a closed producer reconnects and learns the reason.
 #[tokio::test]
 async fn who_sends_while_a_topic_ends_has_a_receipt_or_a_closed_producer() {
     let world = World::new();

@@ -1,5 +1,5 @@
-//! Rates of dispatching and subscribing: who has to wait, and who has not.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Rate limits on dispatching and subscribing: which clients are throttled, and which are not.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::time::Duration;
 
@@ -35,7 +35,8 @@ fn config(rates: RatesConfig) -> BrokerConfig {
     }
 }
 
-/// Sends a batch of 900 messages, which a limit of one a second waits out for a quarter of an hour, and two messages behind it.
+/// Sends a batch of 900 messages, which takes 15 minutes at a limit of one message per second, followed by two single
+/// messages.
 async fn send(client: &mut Client) {
     let producer = client.produce_to(TOPIC).await.unwrap();
     for (sequence_id, (payload, batch)) in [("many", Some(900)), ("a", None), ("b", None)].into_iter().enumerate() {
@@ -44,7 +45,7 @@ async fn send(client: &mut Client) {
     }
 }
 
-/// Nothing comes, though there is something and somebody wants it.
+/// Asserts that nothing arrives, although there is a backlog and the consumer has permits.
 async fn assert_held_up(client: &mut Client, what: &str) {
     let next = tokio::time::timeout(Duration::from_millis(100), client.next()).await;
     assert!(next.is_err(), "{what}: {next:?}");
@@ -116,10 +117,10 @@ async fn policies_come_before_settings_and_a_raised_limit_is_felt_at_once() {
             rate.filter(|rate| rate.rate_period_in_second == period && rate.dispatch_throttling_rate_in_msg <= 1)
         })
         .await;
-        // An open topic hears of it a moment later.
+        // An open topic would learn of the policy slightly later, so reopen it.
         broker.unload_topic(&topic(TOPIC)).await.unwrap();
         let mut client = Client::new(&broker);
-        // Its name tells the subscriptions apart.
+        // The policy name serves as a distinct subscription name.
         let consumer = client.subscribe(TOPIC, policy, SubscriptionType::Shared).await.unwrap();
         consumer.flow(10_000);
         assert_eq!(client.messages(1).await, "many");
@@ -181,7 +182,7 @@ async fn a_consumer_that_subscribes_too_often_is_refused() {
     assert!(allowed >= 2);
     assert_eq!(refused.kind, BrokerErrorKind::NotAllowed);
     assert_eq!(refused.message, "Subscribe limited by subscribe rate limit per consumer.");
-    // Another one, which has to wait for its subscription: that is one attempt.
+    // Another consumer has to wait until its subscription is created, which still counts as one attempt.
     let request = client.consumer(TOPIC, "new", SubscriptionType::Shared);
     for _ in 0..2 {
         broker.subscribe(request.clone()).await.unwrap().close().await;
@@ -201,7 +202,7 @@ async fn doors_hear_of_the_limits_of_their_producers() {
         Outgoing::Limits { producer_id: 1, limits } => limits.len(),
         other => panic!("expected limits, got {other:?}"),
     };
-    // The topic's own counts who has to wait.
+    // The topic's own limiter is included too, because it counts throttled publishes.
     assert_eq!(limits(&mut client).await, 2);
     set(&broker, "publishMaxMessageRate", json!({ "publishThrottlingRateInMsg": 5 })).await;
     assert_eq!(limits(&mut client).await, 2);

@@ -1,4 +1,4 @@
-//! What cannot be opened or read is not tried again at once, and for nobody's request sooner.
+//! Retry backoff: a failed open or read is not retried immediately, and client requests do not make it happen sooner.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,7 +32,7 @@ async fn a_topic_that_cannot_be_opened_is_refused_at_once_until_it_is_time_to_tr
     assert_eq!(first.kind, BrokerErrorKind::Metadata);
     assert!(first.message.contains("cannot open topic") && first.message.contains(NODE), "{}", first.message);
     world.store.put(NODE, good.clone(), Expected::Any).await.unwrap();
-    // Nobody looks: the same answer, with its cause.
+    // The broker does not read the store again: it repeats the same error with its cause.
     let began = Instant::now();
     for _ in 0..100 {
         let again = client.produce_to(TOPIC).await.err().unwrap();
@@ -47,7 +47,7 @@ async fn a_topic_that_cannot_be_opened_is_refused_at_once_until_it_is_time_to_tr
     opened.await.expect("it is tried again after a second");
     assert!(began.elapsed() > Duration::from_millis(700), "{:?}", began.elapsed());
 
-    // Whoever unloads the topic need not wait.
+    // Unloading the topic resets the backoff.
     broker.unload_topic(&topic(TOPIC)).await.unwrap();
     world.store.put(NODE, Bytes::from_static(b"noise"), Expected::Any).await.unwrap();
     client.produce_to(TOPIC).await.err().unwrap();
@@ -71,12 +71,12 @@ async fn a_damaged_entry_is_read_less_and_less_often_and_a_seek_goes_on_at_once(
     let producer = sender.produce_to(TOPIC).await.unwrap();
     let began = Instant::now();
     while began.elapsed() < Duration::from_millis(2500) {
-        // Whatever happens on the topic meanwhile.
+        // Activity on the topic must not trigger earlier retries.
         send(&mut sender, &producer, "x").await;
         consumer.flow(1);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // At once, and a second after; the next try is two seconds after that.
+    // The entry is read immediately and again after a second; the next attempt is two seconds after that.
     let met = world.bookie.damage_met.load(Ordering::SeqCst);
     assert!((1..=3).contains(&met), "{met}");
 

@@ -1,5 +1,5 @@
-//! Schemas through the door: versions, who may bring them, and that they outlive the broker.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Schemas through the broker's API: versions, which clients may register them, and persistence across restarts.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use broker::door::{
     Broker, ConsumerHandle, ProducerCreated, ProducerHandle, Schema, SchemaCompatibility, SchemaType, SubscriptionType,
@@ -83,7 +83,7 @@ async fn versions_are_given_once_and_outlive_the_broker() {
     // All partitions of a topic have one schema.
     let partition = format!("{TOPIC}-partition-3");
     assert_eq!(broker.schema(&topic(&partition), None).await.unwrap().unwrap().version, 1);
-    // With the topic goes all of it.
+    // Deleting the topic deletes all versions.
     broker.delete_topic(&name, false).await.unwrap();
     assert_eq!(numbers(&broker, TOPIC).await, []);
     broker.shutdown().await;
@@ -98,7 +98,7 @@ async fn a_deleted_schema_begins_anew_with_the_next_number() {
     assert_eq!(broker.register_schema(&name, &avro(&[("a", "int")])).await.unwrap(), 0);
     assert_eq!(broker.delete_schema(&name, false).await.unwrap(), Some(1));
     assert_eq!(broker.schema(&name, None).await.unwrap(), None);
-    // Nothing before the deletion counts.
+    // Versions from before the deletion are not visible.
     assert_eq!(broker.schema(&name, Some(0)).await.unwrap(), None);
     assert_eq!(numbers(&broker, TOPIC).await, []);
     assert_eq!(broker.register_schema(&name, &string()).await.unwrap(), 2);
@@ -117,7 +117,7 @@ async fn a_consumer_brings_a_schema_only_to_an_unused_topic() {
     let broker = world.start().await;
     let mut client = Client::new(&broker);
     let one = avro(&[("a", "int")]);
-    // The first brings it, the second can read it, the third cannot.
+    // The first consumer registers the schema, the second is compatible with it, and the third is not.
     let first = consume(&mut client, TOPIC, one.clone()).await.unwrap();
     assert_eq!(numbers(&broker, TOPIC).await, [(0, false)]);
     assert!(consume(&mut client, TOPIC, optional("b")).await.is_ok());
@@ -139,7 +139,7 @@ async fn a_consumer_brings_a_schema_only_to_an_unused_topic() {
     }
     producer.close().await;
 
-    // Who takes anything binds nobody.
+    // A consumer that accepts any schema does not make the topic count as used.
     const WATCHED: &str = "persistent://public/default/watched";
     let mut watcher = client.consumer(WATCHED, "watch", SubscriptionType::Shared);
     watcher.takes_any_schema = true;
@@ -164,7 +164,7 @@ async fn strategies_and_switches_decide() {
         let world = World::new();
         let broker = world.start_with(config).await;
         let mut client = Client::new(&broker);
-        // An administrator may always bring one.
+        // An administrator may always register a schema.
         broker.register_schema(&topic(TOPIC), &one).await.unwrap();
         let (_producer, created) = produce(&mut client, TOPIC, Some(one.clone())).await.unwrap();
         assert_eq!(created.schema_version, Some(0));
@@ -192,7 +192,7 @@ async fn everybody_who_brings_the_same_at_once_gets_the_same_version() {
     }
     assert_eq!(found.len(), 2, "{found:?}");
     assert_eq!(numbers(&broker, TOPIC).await.len(), 2);
-    // Whoever lost a race left no ledger behind: two of schemas.
+    // Requests that lost the race left no ledger behind: there are two schema ledgers.
     let places = broker.schema_places(&name).await.unwrap();
     assert_eq!(places.iter().map(|place| (place.version, place.entry)).collect::<Vec<_>>(), [(0, 0), (1, 0)]);
     broker.shutdown().await;

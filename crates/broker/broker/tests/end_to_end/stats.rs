@@ -1,5 +1,5 @@
-//! What a topic tells about itself.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Topic statistics.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use broker::stats::{StatsDetail, TopicStats};
 use crate::TOPIC;
 use crate::world::{Client, World, ack, publish_at, send, topic};
 
-/// Asks until it is as it should be; the deadline is for hangs.
+/// Polls the statistics until `ready` holds. The deadline only guards against hangs.
 async fn when(broker: &broker::Broker, what: &str, ready: impl Fn(&TopicStats) -> bool) -> TopicStats {
     let ask = async {
         loop {
@@ -34,7 +34,8 @@ async fn rates_are_of_the_last_window_and_fall_to_zero() {
     consumer.flow(1_000_000);
     let producer = client.produce_to(TOPIC).await.unwrap();
 
-    // A window may end anywhere, so there is something in each until one has been seen with all of it.
+    // A window may end at any time, so keep producing until one window has seen a publish, a delivery and an
+    // acknowledgement.
     let rounds = async {
         loop {
             let sent = send(&mut client, &producer, "a").await;
@@ -91,7 +92,7 @@ async fn a_backlog_counts_what_is_behind_the_mark_and_in_holes() {
     assert_eq!(subscription.unacked_messages, 2);
     assert_eq!(subscription.non_contiguous_deleted_messages_ranges, 1, "a is before the mark, c is a hole behind it");
     assert!(subscription.last_mark_delete_advanced_timestamp > 0);
-    // Three of four entries of one size are behind the mark-delete position.
+    // Three of the four equally sized entries come after the mark-delete position.
     assert_eq!(subscription.backlog_size as u64, stats.storage_size - stats.storage_size / 4);
     assert_eq!(stats.backlog_size, subscription.backlog_size as u64);
     broker.shutdown().await;
@@ -120,7 +121,7 @@ async fn as_much_detail_as_is_asked_for() {
     assert!(stats.publishers.is_empty() && stats.subscriptions["s"].consumers.is_empty());
     assert_eq!(stats.subscriptions["s"].backlog_size, -1);
     let earliest = stats.subscriptions["s"].earliest_msg_publish_time_in_backlog;
-    // The broker's own clock counts where it has noted the time.
+    // The broker timestamp is used if the entry has one.
     assert!(earliest > 300, "{earliest}");
     assert_eq!(stats.subscriptions["t"].earliest_msg_publish_time_in_backlog, 0, "has no backlog");
     assert_eq!(stats.earliest_msg_publish_time_in_backlogs, earliest);

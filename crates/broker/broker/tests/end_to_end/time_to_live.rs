@@ -1,5 +1,5 @@
-//! Messages that nobody takes in time.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Message time to live (TTL).
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ async fn what_is_older_than_the_time_to_live_expires_and_the_rest_stays() {
     let mut client = Client::new(&broker);
     let _consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = client.produce_to(TOPIC).await.unwrap();
-    // Two from long ago, one that the clock of its producer puts far ahead.
+    // Publish two very old messages and one whose publish time is far in the future.
     for (sequence_id, time_ms) in [(0, 1000), (1, 2000), (2, u64::MAX >> 2)] {
         producer.send(publish_at(time_ms, sequence_id, b"x", None));
         client.receipt().await;

@@ -1,5 +1,5 @@
-//! Policies of single topics: in force at once, for good, and in nobody's way.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Topic-level policies: they apply immediately, are durable, and never block a topic.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn set(broker: &Broker, name: &str, change: impl FnOnce(&mut TopicPolicies
     broker.change_topic_policies(&topic(name), Scope::Local, change).await.unwrap();
 }
 
-/// How many producers the topic takes, tried out.
+/// Returns how many producers the topic accepts, by connecting up to 5.
 async fn room(broker: &Broker, name: &str) -> usize {
     let mut client = Client::new(broker);
     let mut producers = Vec::new();
@@ -49,12 +49,12 @@ async fn they_count_at_once_and_survive_the_broker_but_not_the_topic() {
     let broker = world.start().await;
     assert_eq!(room(&broker, TOPIC).await, 5);
     set(&broker, TOPIC, |policies| policies.max_producer_per_topic = Some(2)).await;
-    assert_eq!(room(&broker, TOPIC).await, 2, "an open topic hears of it");
+    assert_eq!(room(&broker, TOPIC).await, 2, "an open topic applies the change");
     assert_eq!(room(&broker, "persistent://public/default/other").await, 5);
     broker.shutdown().await;
 
     let broker = world.start().await;
-    assert_eq!(room(&broker, TOPIC).await, 2, "they are known before the topic takes anybody");
+    assert_eq!(room(&broker, TOPIC).await, 2, "the policies are loaded before the topic accepts a client");
     let own = broker.topic_policies(&topic(TOPIC), Scope::Local).await.unwrap().unwrap();
     assert_eq!(own.max_producer_per_topic, Some(2));
     assert!(broker.topic_policies(&topic(TOPIC), Scope::Global).await.unwrap().is_none());
@@ -155,7 +155,7 @@ async fn a_damaged_topic_of_policies_keeps_no_topic_from_opening() {
     let broker = world.start().await;
     let opened = tokio::time::timeout(Duration::from_secs(20), room(&broker, TOPIC)).await.unwrap();
     assert_eq!(opened, 5, "without its own policies");
-    // Nobody writes over what he could not read.
+    // Policies that could not be read must not be overwritten.
     let refused = broker.change_topic_policies(&topic(TOPIC), Scope::Local, |_| Ok::<(), BrokerError>(())).await;
     assert_eq!(refused.unwrap_err().kind, BrokerErrorKind::ServiceNotReady);
     broker.shutdown().await;
@@ -186,7 +186,7 @@ async fn the_topic_of_policies_is_no_content_of_its_namespace() {
     broker.shutdown().await;
 }
 
-/// Consumers that are there are not disturbed by changes.
+/// A policy change does not disturb connected consumers.
 #[tokio::test]
 async fn who_is_connected_stays() {
     let world = World::new();
