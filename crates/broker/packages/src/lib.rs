@@ -1,10 +1,13 @@
-//! Packages of functions and connectors: files by name and version.
+//! Package management: the files of functions and connectors, by name and version.
 //!
-//! Lives here: a ledger for the content of each, and the node `/packages/<namespace>/<kind>/<name>/<version>` that names it, with all
-//! names escaped as in forms. Must never know: HTTP, what a file is good for. Read first: [`Packages`].
-//! Tests: `crates/listeners/admin/src/tests/placement.rs`, `tests/e2e/test_rest.py`.
+//! Each package has a ledger with its content, and a metadata node `/packages/<namespace>/<kind>/<name>/<version>` that
+//! refers to the ledger. All names in the path are form-encoded. This crate must not depend on HTTP or on what a file
+//! is used for.
 //!
-//! Invariant: a node exists only while its ledger is whole and closed.
+//! Read [`Packages`] first. The tests are in `crates/listeners/admin/src/tests/placement.rs` and
+//! `tests/e2e/test_rest.py`.
+//!
+//! **Invariant:** a node exists only while its ledger is complete and closed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,18 +23,18 @@ use pulsar_proto::topic_name::{decode_form, encode_form};
 use serde::{Deserialize, Serialize};
 use tenancy::metadata_error;
 
-/// What a package may be for.
+/// The kinds of packages.
 pub const PACKAGE_KINDS: [&str; 3] = ["function", "sink", "source"];
 
 const ENTRY_BYTES: usize = 256 << 10;
 
-/// Entries of one upload that are under way at a time.
+/// Maximum number of entries of one upload that are in flight at once.
 const MAX_PENDING: usize = 8;
 
-/// The description lies in the metadata store.
+/// Size limit of a package's node, because its description is kept in the metadata store.
 const MAX_NODE_BYTES: usize = 64 << 10;
 
-/// `kind://tenant/namespace/name@version`
+/// The name of a package version, written `kind://tenant/namespace/name@version`.
 #[derive(Clone, Debug)]
 pub struct PackageName {
     pub kind: &'static str,
@@ -40,7 +43,7 @@ pub struct PackageName {
     pub version: String,
 }
 
-/// What its maker says about a package.
+/// The description that the uploader gives of a package.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PackageMetadata {
@@ -48,14 +51,15 @@ pub struct PackageMetadata {
     pub description: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub contact: Option<String>,
-    /// In Unix milliseconds, as the next.
+    /// Unix milliseconds, like `modification_time`.
     pub create_time: i64,
     pub modification_time: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub properties: Option<BTreeMap<String, String>>,
 }
 
-/// The value of a package's node, as JSON: format 1, of which `tests/e2e/golden/` has a folder. Later ones will have a field `format`.
+/// The JSON value of a package's node. This is format 1, of which `tests/e2e/golden/` has a directory. Later formats
+/// will have a `format` field.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Package {
     ledger: i64,
@@ -64,7 +68,7 @@ pub struct Package {
     pub metadata: PackageMetadata,
 }
 
-/// All packages of a cluster. One that is not there is `NotFound`; every change is durable on return.
+/// The packages of a cluster. A missing package gives `NotFound`, and every change is durable on return.
 #[derive(Clone)]
 pub struct Packages {
     store: Arc<dyn MetadataStore>,
@@ -76,7 +80,7 @@ impl Packages {
         Packages { store, ledgers }
     }
 
-    /// Of those that have a version.
+    /// Lists the names of the packages of one kind that have at least one version.
     pub async fn names(&self, namespace: &NamespaceName, kind: &str) -> Result<Vec<String>, BrokerError> {
         let mut names = Vec::new();
         for name in self.children(&[namespace.as_str(), kind]).await? {
@@ -87,6 +91,7 @@ impl Packages {
         Ok(names)
     }
 
+    /// Lists the versions of a package. The list is empty if the package does not exist.
     pub async fn versions(
         &self,
         namespace: &NamespaceName,
@@ -96,18 +101,19 @@ impl Packages {
         self.children(&[namespace.as_str(), kind, name]).await
     }
 
+    /// Returns a package's size and metadata. Read its content with [`Self::entry`].
     pub async fn find(&self, name: &PackageName) -> Result<Package, BrokerError> {
         Ok(self.read(name).await?.0)
     }
 
-    /// One piece of the content, from 0 to below [`Package::entries`].
+    /// Reads one chunk of the content. `index` runs from 0 to below [`Package::entries`].
     pub async fn entry(&self, package: &Package, index: i64) -> Result<Bytes, BrokerError> {
         let read = self.ledgers.read(LedgerId(package.ledger), EntryId(index), EntryId(index), usize::MAX).await;
         Ok(read.map_err(|error| failed(&error))?.first().map(|entry| entry.payload()).unwrap_or_default())
     }
 
-    /// `AlreadyExists`: a version is never replaced. `confirm` is awaited when the package can be found; if it fails, the package is
-    /// taken back.
+    /// Stores a new package version. Fails with `AlreadyExists`, because a version is never replaced. `confirm` is
+    /// awaited once the package is visible; if it fails, the package is deleted again.
     pub async fn upload(
         &self,
         name: &PackageName,
@@ -136,13 +142,13 @@ impl Packages {
             Ok(node) => match self.store.put(&path, node, Expected::Absent).await {
                 Ok(_) => {
                     let Err(refusal) = confirm.await else { return Ok(()) };
-                    // `delete_all` may have taken the node away without having seen its ledger.
+                    // `delete_all` may have removed the node without seeing its ledger, which is then deleted below.
                     if self.delete_if_there(name).await? {
                         return Err(refusal);
                     }
                     refusal
                 }
-                // The node may name the ledger.
+                // The node may have been written and refer to the ledger, so the ledger must stay.
                 Err(error) if error.is_outcome_unknown() => return Err(metadata_error(&path, error)),
                 Err(error) if error.is_bad_version() => {
                     BrokerError::new(BrokerErrorKind::AlreadyExists, format!("Package '{name}' already exists"))
@@ -155,7 +161,7 @@ impl Packages {
         Err(error)
     }
 
-    /// The time of its creation stays.
+    /// Replaces a package's metadata, except for its creation time.
     pub async fn describe(&self, name: &PackageName, metadata: PackageMetadata) -> Result<(), BrokerError> {
         loop {
             let (package, version) = self.read(name).await?;
@@ -168,6 +174,7 @@ impl Packages {
         }
     }
 
+    /// Deletes one version of a package: first its node, then its ledger.
     pub async fn delete(&self, name: &PackageName) -> Result<(), BrokerError> {
         loop {
             let (package, version) = self.read(name).await?;
@@ -182,7 +189,7 @@ impl Packages {
         }
     }
 
-    /// So that a later namespace of that name finds none.
+    /// Deletes all packages of a namespace, so that a later namespace of that name finds none.
     pub async fn delete_all(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
         if self.children(&[namespace.as_str()]).await?.is_empty() {
             return Ok(());
@@ -204,7 +211,7 @@ impl Packages {
         self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
     }
 
-    /// Whether it was.
+    /// Deletes a package, and returns whether it existed.
     async fn delete_if_there(&self, name: &PackageName) -> Result<bool, BrokerError> {
         match self.delete(name).await {
             Err(error) if error.kind == BrokerErrorKind::NotFound => Ok(false),
@@ -229,7 +236,7 @@ impl Packages {
 
     async fn drop_ledger(&self, ledger: i64) {
         if let Err(error) = self.ledgers.delete(LedgerId(ledger)).await {
-            tracing::warn!(ledger, %error, "cannot delete the ledger of a package; it stays as garbage");
+            tracing::warn!(ledger, %error, "cannot delete the ledger of a package: it is left orphaned");
         }
     }
 }
@@ -238,7 +245,7 @@ impl Package {
     fn encode(&self) -> Result<Bytes, BrokerError> {
         let node = serde_json::to_vec(self).expect("plain structs with string keys always encode");
         if node.len() > MAX_NODE_BYTES {
-            let message = format!("the metadata of a package may have {MAX_NODE_BYTES} bytes");
+            let message = format!("the metadata of a package must not exceed {MAX_NODE_BYTES} bytes");
             return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
         }
         Ok(node.into())
@@ -261,7 +268,7 @@ fn path(names: &[&str]) -> String {
     names.iter().fold("/packages".to_owned(), |path, name| format!("{path}/{}", encode_form(name)))
 }
 
-/// Answers with the last entry. After an add that fails, closing tells why.
+/// Writes the content, closes the ledger and returns its last entry. If an add fails, closing reports the reason.
 async fn fill(mut ledger: OpenLedger<'_>, mut content: Bytes) -> Result<EntryId, WriteError> {
     while !content.is_empty() && ledger.add(content.split_to(content.len().min(ENTRY_BYTES))).is_ok() {
         while ledger.pending() >= MAX_PENDING {
@@ -272,5 +279,5 @@ async fn fill(mut ledger: OpenLedger<'_>, mut content: Bytes) -> Result<EntryId,
 }
 
 fn failed(error: &(dyn std::error::Error + 'static)) -> BrokerError {
-    BrokerError::new(BrokerErrorKind::Persistence, format!("the ledger of a package: {}", Chain(error)))
+    BrokerError::new(BrokerErrorKind::Persistence, format!("cannot access the ledger of a package: {}", Chain(error)))
 }

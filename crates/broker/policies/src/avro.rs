@@ -1,6 +1,8 @@
-//! The binary form of Avro, read and written by a schema: a record is a JSON object without its nulls.
+//! A codec for Avro's binary encoding, driven by a schema. Values are JSON, and a record is an object without its null
+//! fields.
 //!
-//! Only what a schema names is in the bytes, so they can be read by the schema alone that they were written with.
+//! The bytes contain only what the schema names, so they can be decoded only with the schema that they were written
+//! with.
 
 mod json;
 
@@ -10,12 +12,12 @@ use serde_json::{Map, Number, Value};
 
 pub use self::json::AvroJson;
 
-/// How deep types and values may lie in each other.
+/// Maximum nesting depth of types and values.
 const MAX_DEPTH: usize = 32;
-/// So many values may come from no bytes at all, as nulls do.
+/// Number of values allowed beyond one per input byte, because some values, such as nulls, take no bytes.
 const SPARE_VALUES: usize = 1024;
 
-/// What is wrong with a schema, or with bytes or a value for it.
+/// An invalid schema, or bytes or a value that do not match a schema.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct AvroError(String);
@@ -24,9 +26,10 @@ fn wrong<T>(what: impl Into<String>) -> Result<T, AvroError> {
     Err(AvroError(what.into()))
 }
 
+/// A parsed Avro schema.
 #[derive(Clone, Debug)]
 pub struct Schema {
-    /// Places in `named`, by full name.
+    /// Indexes into `named`, by full name.
     names: HashMap<String, usize>,
     root: Kind,
     named: Vec<Named>,
@@ -42,7 +45,7 @@ enum Kind {
     Double,
     Bytes,
     String,
-    /// By its place in `Schema::named`: such types may contain themselves.
+    /// An index into `Schema::named`. The indirection lets such types contain themselves.
     Named(usize),
     Array(Box<Kind>),
     Map(Box<Kind>),
@@ -63,18 +66,22 @@ struct Field {
 }
 
 impl Schema {
+    /// Parses a schema from its JSON text.
+    ///
     /// # Errors
-    /// It is no schema, or lies in itself too deeply.
+    /// The text is not a valid schema, or is nested too deeply.
     pub fn parse(text: &[u8]) -> Result<Self, AvroError> {
         let json: Value =
-            serde_json::from_slice(text).map_err(|error| AvroError(format!("the schema is no JSON: {error}")))?;
+            serde_json::from_slice(text).map_err(|error| AvroError(format!("the schema is not valid JSON: {error}")))?;
         let mut parser = Parser { named: Vec::new(), names: HashMap::new() };
         let root = parser.kind(&json, "", 0)?;
         Ok(Self { root, named: parser.named, names: parser.names })
     }
 
+    /// Decodes one value.
+    ///
     /// # Errors
-    /// The bytes end early, go on after the value, or hold what the schema does not allow.
+    /// The bytes are truncated, continue after the value, or contain something that the schema does not allow.
     pub fn decode(&self, bytes: &[u8]) -> Result<Value, AvroError> {
         let mut reader = Reader { schema: self, bytes, values_left: bytes.len() + SPARE_VALUES };
         let value = reader.value(&self.root, 0)?;
@@ -84,10 +91,10 @@ impl Schema {
         Ok(value)
     }
 
-    /// Members that the schema has no field for are left out.
+    /// Encodes one value. Object members for which the schema has no field are omitted.
     ///
     /// # Errors
-    /// The schema does not allow the value.
+    /// The value does not match the schema.
     pub fn encode(&self, value: &Value) -> Result<Vec<u8>, AvroError> {
         let mut bytes = Vec::new();
         self.write(&self.root, value, &mut bytes)?;
@@ -100,11 +107,11 @@ impl Schema {
             (Kind::Boolean, Value::Bool(flag)) => to.push(u8::from(*flag)),
             (Kind::Int, Value::Number(number)) => match number.as_i64().filter(|one| i32::try_from(*one).is_ok()) {
                 Some(number) => write_long(number, to),
-                None => return wrong(format!("{number} is no whole number of 32 bits")),
+                None => return wrong(format!("{number} is not a 32-bit integer")),
             },
             (Kind::Long, Value::Number(number)) => match number.as_i64() {
                 Some(number) => write_long(number, to),
-                None => return wrong(format!("{number} is no whole number of 64 bits")),
+                None => return wrong(format!("{number} is not a 64-bit integer")),
             },
             (Kind::Float, Value::Number(number)) => {
                 to.extend_from_slice(&(number.as_f64().unwrap_or_default() as f32).to_le_bytes());
@@ -145,7 +152,7 @@ impl Schema {
                 }
                 return Err(last);
             }
-            (kind, value) => return wrong(format!("{value} is no {kind:?}")),
+            (kind, value) => return wrong(format!("{value} is not of type {kind:?}")),
         }
         Ok(())
     }
@@ -162,7 +169,7 @@ impl Schema {
             }
             (Named::Enum(symbols), Value::String(text)) => {
                 let Some(index) = symbols.iter().position(|symbol| symbol == text) else {
-                    return wrong(format!("`{text}` is none of {}", symbols.join(", ")));
+                    return wrong(format!("`{text}` is not one of {}", symbols.join(", ")));
                 };
                 write_long(index as i64, to);
                 Ok(())
@@ -175,13 +182,13 @@ impl Schema {
                 to.extend_from_slice(&bytes);
                 Ok(())
             }
-            (_, value) => wrong(format!("{value} is of another type")),
+            (_, value) => wrong(format!("{value} does not match the type in the schema")),
         }
     }
 }
 
 fn write_long(number: i64, to: &mut Vec<u8>) {
-    // Numbers near 0 are short, whatever their sign.
+    // Zigzag encoding makes numbers near 0 short, whatever their sign.
     let mut rest = ((number << 1) ^ (number >> 63)) as u64;
     while rest >= 0x80 {
         to.push(rest as u8 | 0x80);
@@ -195,7 +202,8 @@ fn write_bytes(bytes: &[u8], to: &mut Vec<u8>) {
     to.extend_from_slice(bytes);
 }
 
-/// JSON has no bytes: each is the character with its number, as in the JSON form of Avro.
+/// Converts a string to bytes. JSON has no bytes, so each byte is the character with that code point, as in Avro's JSON
+/// encoding.
 fn from_latin(text: &str) -> Result<Vec<u8>, AvroError> {
     let bytes = text.chars().map(|character| u8::try_from(character).ok()).collect::<Option<_>>();
     bytes.ok_or_else(|| AvroError(format!("`{text}` does not stand for bytes")))
@@ -203,14 +211,14 @@ fn from_latin(text: &str) -> Result<Vec<u8>, AvroError> {
 
 struct Parser {
     named: Vec<Named>,
-    /// By full name.
+    /// Indexes into `named`, by full name.
     names: HashMap<String, usize>,
 }
 
 impl Parser {
     fn kind(&mut self, json: &Value, namespace: &str, depth: usize) -> Result<Kind, AvroError> {
         if depth > MAX_DEPTH {
-            return wrong("the types of the schema lie in each other too deeply");
+            return wrong("the types of the schema are nested too deeply");
         }
         match json {
             Value::String(name) => self.by_name(name, namespace),
@@ -219,7 +227,7 @@ impl Parser {
                 Ok(Kind::Union(kinds.collect::<Result<_, _>>()?))
             }
             Value::Object(object) => self.object(object, namespace, depth),
-            other => wrong(format!("{other} is no type")),
+            other => wrong(format!("{other} is not an Avro type")),
         }
     }
 
@@ -254,7 +262,7 @@ impl Parser {
                 let name = full_name(name, part("namespace").as_str().unwrap_or(namespace));
                 let index = self.named.len();
                 self.names.insert(name.clone(), index);
-                // A record may name itself before it is complete.
+                // Reserve the index first, because a record may refer to itself.
                 self.named.push(Named::Record(Vec::new()));
                 let namespace = name.rsplit_once('.').map_or("", |(namespace, _)| namespace);
                 self.named[index] = match kind {
@@ -270,7 +278,7 @@ impl Parser {
                 };
                 Ok(Kind::Named(index))
             }
-            // A type with properties, or one more pair of braces.
+            // This is a type with extra properties, or one wrapped in another pair of braces.
             _ => self.kind(kind, namespace, depth + 1),
         }
     }
@@ -299,7 +307,7 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn value(&mut self, kind: &Kind, depth: usize) -> Result<Value, AvroError> {
         if depth > MAX_DEPTH {
-            return wrong("the values lie in each other too deeply");
+            return wrong("the values are nested too deeply");
         }
         match self.values_left.checked_sub(1) {
             Some(left) => self.values_left = left,
@@ -404,22 +412,22 @@ impl<'a> Reader<'a> {
 
     fn length(&mut self) -> Result<usize, AvroError> {
         let length = self.long()?;
-        usize::try_from(length).or_else(|_| wrong(format!("{length} is no length")))
+        usize::try_from(length).or_else(|_| wrong(format!("{length} is not a valid length")))
     }
 
     fn text(&mut self) -> Result<String, AvroError> {
         let length = self.length()?;
         match std::str::from_utf8(self.take(length)?) {
             Ok(text) => Ok(text.to_owned()),
-            Err(_) => wrong("a string is no UTF-8"),
+            Err(_) => wrong("a string is not valid UTF-8"),
         }
     }
 
-    /// How many items follow; `None`: that was all.
+    /// Reads a block header and returns the number of items that follow, or `None` at the end.
     fn block(&mut self) -> Result<Option<u64>, AvroError> {
         let count = self.long()?;
         if count < 0 {
-            // For those who skip the block: its length in bytes.
+            // A negative count is followed by the block's size in bytes, for readers that want to skip it.
             self.long()?;
         }
         Ok(Some(count.unsigned_abs()).filter(|count| *count > 0))

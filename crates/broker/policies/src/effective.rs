@@ -1,6 +1,7 @@
-//! The policies in force for one topic: what was set for it, over what its namespace has, over what the broker is set to.
+//! The effective policies of a topic: topic-level policies override those of the namespace, which override the broker's
+//! settings.
 //!
-//! Whoever acts on a policy reads it here and merges nothing himself.
+//! Code that enforces a policy reads it from here, and never merges the layers itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,15 +19,15 @@ use crate::topic::{EntryFilters, TopicPolicies};
 
 const SUBSCRIPTION_TYPES: [&str; 4] = ["Exclusive", "Shared", "Failover", "Key_Shared"];
 
-/// What the broker is set to, for whatever nobody has decided.
+/// The broker's settings, which apply wherever no policy is set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Defaults {
-    /// `clusterName`: policies of namespaces that differ by cluster are those of this one.
+    /// The broker's `clusterName`. It selects this cluster's value of namespace policies that differ by cluster.
     pub cluster: String,
     pub in_force: Effective,
 }
 
-/// Limits that are `None` do not limit.
+/// The policies in effect for a topic. A limit of `None` means unlimited.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Effective {
     pub max_producers: Option<u32>,
@@ -35,64 +36,64 @@ pub struct Effective {
     pub max_subscriptions: Option<u32>,
     pub max_unacked_per_consumer: Option<u32>,
     pub max_unacked_per_subscription: Option<u32>,
-    /// Beside what the broker takes at all.
+    /// Maximum message size, in addition to the broker-wide maximum.
     pub max_message_bytes: Option<u32>,
-    /// `None`: as managed ledgers are set.
+    /// Retention of acknowledged messages. `None` means that the managed ledger settings apply.
     pub retention: Option<RetentionPolicies>,
-    /// `None`: messages do not expire.
+    /// Message time to live. `None` means that messages do not expire.
     pub message_ttl: Option<Duration>,
-    /// `None`: subscriptions that nobody uses stay.
+    /// Time after which an unused subscription is deleted. `None` means never.
     pub subscription_expiration: Option<Duration>,
-    /// How large the backlog may be.
+    /// The backlog quota by size.
     pub backlog_size: BacklogQuota,
-    /// How old it may be.
+    /// The backlog quota by age.
     pub backlog_age: BacklogQuota,
     pub inactive_topics: InactiveTopicPolicies,
-    /// `None`: as managed ledgers are set.
+    /// Ledger quorums and mark-delete rate. `None` means that the managed ledger settings apply.
     pub persistence: Option<PersistencePolicies>,
-    /// `None`: on the broker's bookies.
+    /// The bookie groups for new ledgers. `None` means the broker's default bookies.
     pub bookie_affinity: Option<BookieAffinity>,
     pub deduplication: bool,
-    /// `None`: snapshots are taken after so many entries only.
+    /// Time between deduplication snapshots. `None` means that snapshots are triggered only by the number of entries.
     pub deduplication_snapshot_interval: Option<Duration>,
     pub delayed_delivery: DelayedDelivery,
     pub publish_rate: Option<PublishRate>,
     pub dispatch_rate: Option<DispatchRate>,
-    /// Of each subscription that has none of its own; see [`Effective::dispatch_rate_of`].
+    /// The dispatch rate of each subscription that has none of its own; see [`Effective::dispatch_rate_of`].
     pub subscription_dispatch_rate: Option<DispatchRate>,
     pub subscription_dispatch_rates: BTreeMap<String, DispatchRate>,
     pub replicator_dispatch_rate: Option<DispatchRate>,
     pub subscribe_rate: Option<SubscribeRate>,
-    /// So many bytes behind the last compaction the next one begins; `None`: only when it is asked for.
+    /// Number of uncompacted bytes that triggers a compaction. `None` means compaction on request only.
     pub compaction_threshold_bytes: Option<u64>,
-    /// Of `Exclusive`, `Shared`, `Failover`, `Key_Shared`.
+    /// The allowed subscription types, out of `Exclusive`, `Shared`, `Failover` and `Key_Shared`.
     pub subscription_types: Vec<String>,
-    /// A name in the original's spelling, such as `FULL`.
+    /// The schema compatibility strategy in Pulsar's spelling, such as `FULL`.
     pub schema_compatibility: String,
-    /// A topic with a schema takes no producers without one.
+    /// If true, a topic that has a schema refuses producers without one.
     pub schema_validation_enforced: bool,
-    /// Producers may bring new versions of the schema.
+    /// If true, producers may register new versions of the schema.
     pub schema_auto_update: bool,
     pub entry_filters: Vec<String>,
     pub auto_subscription_creation: bool,
     pub encryption_required: bool,
     pub replication_clusters: Vec<String>,
-    /// Consumers wait while the state of acknowledgements is too large to be stored.
+    /// If true, dispatching pauses while the acknowledgement state is too large to be stored.
     pub pause_on_ack_state: bool,
 }
 
-/// Messages that wait for their time.
+/// The settings for messages that have a delivery time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DelayedDelivery {
     pub is_on: bool,
-    /// How exact it is.
+    /// The precision of delivery times.
     pub tick: Duration,
-    /// Messages that want to wait for longer are refused; `None`: none are.
+    /// Messages with a longer delay are refused. `None` means no limit.
     pub max_delay: Option<Duration>,
 }
 
 impl Default for Effective {
-    /// What the original's settings are when nobody has touched them.
+    /// Returns Pulsar's default settings.
     fn default() -> Self {
         let inactive_topics = InactiveTopicPolicies {
             inactive_topic_delete_mode: InactiveTopicDeleteMode::DeleteWhenNoSubscriptions,
@@ -138,7 +139,7 @@ impl Default for Effective {
     }
 }
 
-/// `delayed_delivery_policies` of a namespace.
+/// The `delayed_delivery_policies` field of a namespace's policies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct DelayedDeliveryPolicies {
@@ -148,7 +149,7 @@ struct DelayedDeliveryPolicies {
 }
 
 impl Defaults {
-    /// For the topics of a namespace that have no policies of their own.
+    /// Returns the effective policies for those topics of a namespace that have no topic-level policies.
     pub fn in_namespace(&self, policies: &Policies) -> Effective {
         let mut all = self.in_force.clone();
         limit(&mut all.max_producers, policies.max_producers_per_topic);
@@ -179,7 +180,8 @@ impl Defaults {
         if let Some(rate) = of_cluster(policies, "publishMaxMessageRate", cluster).and_then(PublishRate::if_limiting) {
             all.publish_rate = Some(rate);
         }
-        // The second name is that of older versions. It counts only where the first has nothing for this cluster.
+        // `clusterDispatchRate` is the name in older versions. It applies only if `topicDispatchRate` has no value for
+        // this cluster.
         let has_first = of_cluster::<Value>(policies, "topicDispatchRate", cluster).is_some();
         let rate = dispatch(if has_first { "topicDispatchRate" } else { "clusterDispatchRate" });
         all.dispatch_rate = rate.or(all.dispatch_rate);
@@ -203,7 +205,7 @@ impl Defaults {
 }
 
 impl Effective {
-    /// For a topic of that namespace with policies of its own.
+    /// Applies a topic's own policies on top of those of its namespace.
     #[must_use]
     pub fn of_topic(&self, policies: &TopicPolicies) -> Self {
         let mut all = self.clone();
@@ -247,8 +249,8 @@ impl Effective {
         all
     }
 
-    /// For a topic in which brokers keep something for themselves: whatever users have decided, it can be read and written by
-    /// every broker, and nothing of it goes.
+    /// Returns the policies for a system topic. Whatever users have configured, every broker can read and write it, and
+    /// none of its messages is deleted.
     #[must_use]
     pub fn of_system_topic(&self) -> Self {
         let defaults = Self::default();
@@ -265,6 +267,7 @@ impl Effective {
         }
     }
 
+    /// Returns a subscription's own dispatch rate, or else the one for all subscriptions.
     pub fn dispatch_rate_of(&self, subscription: &str) -> Option<DispatchRate> {
         self.subscription_dispatch_rates.get(subscription).copied().or(self.subscription_dispatch_rate)
     }
@@ -298,7 +301,7 @@ fn set<T>(field: &mut T, value: Option<T>) {
     }
 }
 
-/// A negative limit leaves it to the layer below; 0 says that there is none.
+/// Applies a limit. A negative value keeps that of the lower layer, and 0 means unlimited.
 fn limit(field: &mut Option<u32>, value: Option<impl TryInto<u32>>) {
     if let Some(value) = value.and_then(|value| value.try_into().ok()) {
         *field = Some(value).filter(|value| *value > 0);
@@ -322,7 +325,7 @@ fn names(filters: &EntryFilters) -> Vec<String> {
     names.filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
-/// A policy that has no field. What cannot be read counts as not set.
+/// Reads a policy that has no typed field. An unparsable value counts as not set.
 fn other<T: DeserializeOwned>(policies: &Policies, field: &str) -> Option<T> {
     T::deserialize(policies.rest.get(field).filter(|value| !value.is_null())?).ok()
 }
@@ -331,7 +334,7 @@ fn of_cluster<T: DeserializeOwned>(policies: &Policies, field: &str, cluster: &s
     T::deserialize(policies.rest.get(field)?.get(cluster).filter(|value| !value.is_null())?).ok()
 }
 
-/// `UNDEFINED` leaves it to the layer below.
+/// Filters out `UNDEFINED`, which keeps the value of the lower layer.
 fn defined(strategy: Option<&str>) -> Option<String> {
     strategy.filter(|name| *name != "UNDEFINED").map(str::to_owned)
 }
@@ -339,7 +342,7 @@ fn defined(strategy: Option<&str>) -> Option<String> {
 fn schema_compatibility(policies: &Policies) -> Option<String> {
     let text = |field: &str| policies.rest.get(field).and_then(Value::as_str);
     defined(text("schema_compatibility_strategy")).or_else(|| {
-        // The older policy of the same meaning.
+        // Fall back to the older policy with the same meaning.
         let strategy = match text("schema_auto_update_compatibility_strategy")? {
             "AutoUpdateDisabled" => "ALWAYS_INCOMPATIBLE",
             "AlwaysCompatible" => "ALWAYS_COMPATIBLE",
@@ -361,7 +364,7 @@ mod tests {
 
     use super::*;
 
-    /// What is in force with these policies of the topic, of its namespace, and broker defaults.
+    /// Returns the effective policies for these topic and namespace policies, on top of broker defaults.
     fn merged(topic: Value, namespace: Value) -> Effective {
         let defaults = Defaults {
             cluster: "here".into(),
@@ -374,7 +377,7 @@ mod tests {
 
     #[test]
     fn the_topic_counts_before_the_namespace_and_the_namespace_before_the_broker() {
-        // Each row: the topic's value, the namespace's, the limit in force; -1 is none of one's own, 0 no limit.
+        // Each row has the topic's value, the namespace's, and the effective limit. -1 means not set, and 0 unlimited.
         for (topic, namespace, expected) in [
             (json!(null), json!(null), Some(9)),
             (json!(null), json!(5), Some(5)),
@@ -393,7 +396,8 @@ mod tests {
 
     #[test]
     fn every_policy_of_a_namespace_and_of_a_topic_reaches_its_place() {
-        // Each row: the namespace's policy, the topic's, and what to look at, first without the topic's.
+        // Each row has the namespace's policy, the topic's, the field to check, and its expected value without and with
+        // the topic's policy.
         type Look = fn(&Effective) -> String;
         let rate = |rate: i32| json!({"dispatchThrottlingRateInMsg": rate, "ratePeriodInSecond": 1});
         let rows: Vec<(Value, Value, Look, &str, &str)> = vec![

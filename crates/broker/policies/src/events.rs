@@ -1,7 +1,7 @@
-//! The events of `__change_events`, the topic in which a namespace keeps the policies of its topics.
+//! The events of `__change_events`, the system topic in which a namespace stores its topic-level policies.
 //!
-//! Each event holds all policies of one topic, or none when they are gone; the last one of a key counts. Brokers read
-//! them all when they begin to serve the namespace, and write them with the schema [`SCHEMA_TEXT`].
+//! Each event holds all policies of one topic, or none if they were deleted, and the last event of a key is the valid
+//! one. Brokers read all events when they start serving the namespace, and write them with the schema [`SCHEMA_TEXT`].
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -13,54 +13,54 @@ use serde_json::{Value, json};
 use crate::avro::{AvroError, Schema};
 use crate::topic::{Scope, TopicPolicies};
 
-/// The local name of that topic.
+/// The local name of the topic that holds the policy events.
 pub const CHANGE_EVENTS: &str = "__change_events";
 
-/// The Avro schema of the events, to the byte as brokers of version 4.0 register it.
+/// The Avro schema of the events, byte for byte as Pulsar 4.0 registers it.
 pub const SCHEMA_TEXT: &str = include_str!("pulsar_event.avsc");
 
-/// What is registered beside it.
+/// The properties that are registered with [`SCHEMA_TEXT`].
 pub const SCHEMA_PROPERTIES: [(&str, &str); 2] =
     [("__alwaysAllowNull", "true"), ("__jsr310ConversionEnabled", "false")];
 
 static SCHEMA: LazyLock<Schema> =
     LazyLock::new(|| Schema::parse(SCHEMA_TEXT.as_bytes()).expect("the text is part of this crate"));
 
-/// [`SCHEMA_TEXT`], ready for use.
+/// Returns [`SCHEMA_TEXT`] in parsed form.
 pub fn schema() -> &'static Schema {
     &SCHEMA
 }
 
-/// Begins the keys of global policies since 4.0.6. Before, they had the key of the local ones, and compaction kept only the
-/// later of the two.
+/// The key prefix of global policies since Pulsar 4.0.6. Earlier versions used the same key as for local policies, so
+/// compaction kept only the later of the two.
 const GLOBAL_KEY_PREFIX: &str = "__G__";
 
-/// Why an event cannot be read or written.
+/// The reason why an event cannot be decoded or encoded.
 #[derive(Debug, thiserror::Error)]
 pub enum EventError {
-    #[error("the key names no topic")]
+    #[error("the key is not a valid topic name")]
     Key(#[from] NameError),
-    #[error("the event is not as its schema says")]
+    #[error("the event does not match its Avro schema")]
     Avro(#[from] AvroError),
-    #[error("the policies have another shape")]
+    #[error("the policies in the event have an unexpected structure")]
     Policies(#[from] serde_json::Error),
 }
 
-/// A message to be written.
+/// A message to publish to a system topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub key: String,
-    /// `None`: a null value, which takes the place of everything that had the key.
+    /// The encoded value. `None` is a tombstone, which replaces all earlier messages with the key.
     pub value: Option<Vec<u8>>,
-    /// The clusters that the message may be replicated to; `None`: all.
+    /// The clusters to which the message may be replicated. `None` means all.
     pub replicate_to: Option<Vec<String>>,
 }
 
 impl Event {
-    /// `policies` take the place of all that the topic had in their scope.
+    /// Builds the event that replaces all of a topic's policies in the scope of `policies`.
     ///
     /// # Errors
-    /// The schema cannot hold them: a number is too large, or a name is none that it knows.
+    /// The schema cannot represent the policies: a number is too large, or an enum symbol is unknown.
     pub fn set(
         topic: &TopicName,
         policies: &TopicPolicies,
@@ -85,10 +85,10 @@ impl Event {
         Ok(Self { key: format!("{prefix}{topic}"), value: Some(schema.encode(&event)?), replicate_to })
     }
 
-    /// The local policies of a topic are gone.
+    /// Builds the tombstone that removes a topic's local policies.
     ///
-    /// Global ones are set to nothing instead: brokers before 4.0.6 cannot read the key of a null value with their prefix,
-    /// and would not load the namespace any more.
+    /// Global policies are set to an empty value instead: brokers before Pulsar 4.0.6 cannot parse a tombstone's key
+    /// with the global prefix, and would no longer load the namespace.
     pub fn remove_local(topic: &TopicName, own_cluster: &str) -> Self {
         Self {
             key: topic.partitioned_topic().to_string(),
@@ -98,7 +98,7 @@ impl Event {
     }
 }
 
-/// The policies of a namespace's topics, as the events that were read so far leave them.
+/// The topic-level policies of a namespace, after the events that were read so far.
 #[derive(Debug, Default)]
 pub struct TopicPoliciesTable {
     topics: HashMap<TopicName, OfTopic>,
@@ -108,17 +108,18 @@ pub struct TopicPoliciesTable {
 struct OfTopic {
     local: Option<Arc<TopicPolicies>>,
     global: Option<Arc<TopicPolicies>>,
-    /// They came with the key of the local ones, and go with it.
+    /// True if the global policies arrived under the local key, so that a tombstone for that key removes them too.
     global_has_local_key: bool,
 }
 
 impl TopicPoliciesTable {
-    /// Takes the next event in, and says whose policies it changed.
+    /// Applies the next event, and returns the topic whose policies it changed.
     ///
-    /// `schema` is the one that the value was written with: later versions add fields in the midst of the others.
+    /// `schema` must be the one that the value was written with, because later versions insert fields between the
+    /// others.
     ///
     /// # Errors
-    /// The event cannot be read; nothing has changed.
+    /// The event cannot be decoded. The table is unchanged.
     pub fn apply(&mut self, key: &str, value: Option<&[u8]>, schema: &Schema) -> Result<Option<TopicName>, EventError> {
         let (name, has_local_key) = match key.strip_prefix(GLOBAL_KEY_PREFIX) {
             Some(name) => (name, false),
@@ -131,7 +132,7 @@ impl TopicPoliciesTable {
         };
         let event = schema.decode(value)?;
         let text = |name: &str| event.get(name).and_then(Value::as_str);
-        // Other events of the same record are about transactions. Without an action nothing is to be done.
+        // Other events of the same record type concern transactions. An event without an action changes nothing.
         if text("eventType") != Some("TOPIC_POLICY") {
             return Ok(None);
         }
@@ -166,11 +167,13 @@ impl TopicPoliciesTable {
         }
     }
 
-    /// What counts for a topic or one of its partitions: the local policies, or else the global ones. They are not mixed.
+    /// Returns the policies that apply to a topic or one of its partitions: the local ones, or else the global ones.
+    /// The two are never merged.
     pub fn in_force(&self, topic: &TopicName) -> Option<&Arc<TopicPolicies>> {
         self.get(topic, Scope::Local).or_else(|| self.get(topic, Scope::Global))
     }
 
+    /// Returns the policies of a topic (or of the partitioned topic that it belongs to) in one scope.
     pub fn get(&self, topic: &TopicName, scope: Scope) -> Option<&Arc<TopicPolicies>> {
         let of_topic = self.topics.get(&topic.partitioned_topic())?;
         match scope {
@@ -179,7 +182,7 @@ impl TopicPoliciesTable {
         }
     }
 
-    /// The topics that have policies.
+    /// Iterates over the topics that have policies.
     pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
         self.topics.keys()
     }
@@ -212,7 +215,7 @@ mod tests {
         (table, changed)
     }
 
-    /// A message time to live of 1000 seconds for `persistent://t/geo/one`, written by a broker of version 4.0.1.
+    /// An event that sets a message TTL of 1000 seconds for `persistent://t/geo/one`, as written by Pulsar 4.0.1.
     const OF_4_0_1: &str = "02040200020202610002021470657273697374656e74020667656f02000200000000000000000000\
         0002000000000000000002d00f00000000000000000000000200020002027402066f6e65";
 
@@ -236,7 +239,7 @@ mod tests {
         assert_eq!(written, event);
     }
 
-    /// Something in every kind of field.
+    /// Returns policies with a value in every kind of field.
     fn many() -> TopicPolicies {
         let rate = DispatchRate {
             dispatch_throttling_rate_in_msg: 10,
@@ -289,17 +292,18 @@ mod tests {
         };
         check(
             TopicPolicies { subscription_types_enabled: vec!["Other".into()], ..Default::default() },
-            "subscriptionTypesEnabled: `Other` is none of Exclusive, Shared, Failover, Key_Shared",
+            "subscriptionTypesEnabled: `Other` is not one of Exclusive, Shared, Failover, Key_Shared",
         );
         let retention = RetentionPolicies { retention_time_in_minutes: 1 << 40, retention_size_in_mb: 1 };
         check(
             TopicPolicies { retention_policies: Some(retention), ..Default::default() },
-            "retentionPolicies: retentionTimeInMinutes: 1099511627776 is no whole number of 32 bits",
+            "retentionPolicies: retentionTimeInMinutes: 1099511627776 is not a 32-bit integer",
         );
     }
 
-    /// `L5`: local policies with 5 producers; `G5`: global ones; `g5`: global ones under the key of local ones, as brokers wrote
-    /// them before 4.0.6; `!`, `!G`: a null value for either key. Then what is in force, and what is global.
+    /// Events: `L5` sets local policies with 5 producers, `G5` global ones, and `g5` global ones under the local key,
+    /// as brokers wrote them before 4.0.6. `!` and `!G` are tombstones for the local and the global key. The expected
+    /// result is the effective value, then the global one.
     #[test]
     fn the_last_event_of_a_key_counts_and_local_policies_hide_global_ones() {
         let topic = name("persistent://t/n/x");
@@ -340,7 +344,7 @@ mod tests {
         check("L1 ! !", "- -");
     }
 
-    /// A field between others, as the order of the alphabet brings it about, and one within a record.
+    /// Adds one field between the others, as alphabetical order would place it, and one inside a nested record.
     #[test]
     fn fields_of_later_versions_are_read_and_written_with_their_schema() {
         let new_field = r#"{"name":"backLogNews","type":["null","string"],"default":null},{"name":"backLogQuotaMap""#;
@@ -362,7 +366,7 @@ mod tests {
         assert!(table.apply(&event.key, event.value.as_deref(), schema()).is_err(), "it cannot be read with ours");
         assert_eq!(**table.in_force(&topic).unwrap(), policies, "and changes nothing then");
 
-        // Written with ours, it loses what is new and nothing else.
+        // Writing with the built-in schema loses the new fields and nothing else.
         let event = Event::set(&topic, &policies, "a", schema()).unwrap();
         assert_eq!(**read(&event).0.in_force(&topic).unwrap(), many());
     }

@@ -1,4 +1,4 @@
-//! Who may do what in a namespace, as it lies in its policies.
+//! The permissions granted in a namespace, as stored in its policies.
 
 use std::collections::BTreeMap;
 
@@ -6,38 +6,41 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::stored::Policies;
 
-/// Actions by role.
+/// The granted actions, by role.
 pub type ByRole = BTreeMap<String, Vec<String>>;
 
-/// `auth_policies` in the policies of a namespace.
+/// The `auth_policies` field of a namespace's policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Grants {
-    /// For the whole namespace.
+    /// Grants on the whole namespace.
     #[serde(deserialize_with = "or_nothing")]
     pub namespace_auth: ByRole,
-    /// By full topic name.
+    /// Grants on single topics, by full topic name.
     #[serde(deserialize_with = "or_nothing")]
     pub destination_auth: BTreeMap<String, ByRole>,
-    /// Who may use a subscription; everybody, when nobody is named.
+    /// The roles that may use a subscription, by subscription name. If none is listed, every role may.
     #[serde(deserialize_with = "or_nothing")]
     pub subscription_auth_roles: BTreeMap<String, Vec<String>>,
-    /// `subscription_auth_mode` beside it: names of subscriptions begin with the role that uses them.
+    /// True if the sibling field `subscription_auth_mode` requires subscription names to start with the role that uses
+    /// them.
     #[serde(skip)]
     pub subscriptions_have_prefix: bool,
 }
 
-/// The member of the policies that holds them.
+/// The name of the policies field that holds the grants.
 pub const AUTH_POLICIES: &str = "auth_policies";
 
-/// Some tools write `null` for what is empty.
+/// Deserializes `null` as the default value, because some tools write `null` for an empty collection.
 pub(crate) fn or_nothing<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
 impl Grants {
+    /// Extracts the grants from a namespace's policies.
+    ///
     /// # Errors
-    /// They are not of the form that they must have: nobody can say who may do what, so nobody may.
+    /// The grants are malformed. Permissions then cannot be determined, so access must be denied.
     pub fn of(policies: &Policies) -> Result<Grants, serde_json::Error> {
         #[derive(Default, Deserialize, PartialEq)]
         enum Mode {

@@ -1,8 +1,16 @@
-//! What operators have decided about tenants, namespaces and topics, and what follows from it.
+//! Policies of tenants, namespaces and topics, and the effective values that result from them. No I/O.
 //!
-//! Lives here: the objects below `/admin` in their stored shape ([`stored`]), the policies of single topics with the events
-//! that carry them ([`TopicPolicies`], [`events`]), and what is in force for a topic ([`Effective`]). Must never know: who
-//! stores them, who acts on them, HTTP.
+//! This crate contains the objects below `/admin` in their stored form ([`stored`]), topic-level policies and the
+//! events that carry them ([`TopicPolicies`], [`events`]), and the policies in effect for a topic ([`Effective`]). It
+//! must not depend on where policies are stored, on the code that enforces them, or on HTTP. The `broker` crate follows
+//! the policy topics and pushes changes to the shards; a topic only reads its [`Effective`] policies.
+//!
+//! Read [`Policies`], [`TopicPolicies`] and [`Effective`] first. Unit tests are next to the code, and
+//! `tests/hostile.rs` covers malformed input.
+//!
+//! - To change the fields of a namespace policy, start in [`stored`].
+//! - To change topic-level policies or their events, start in [`topic`] and [`events`].
+//! - To change which value takes effect, start in [`effective`].
 
 pub mod avro;
 pub mod effective;

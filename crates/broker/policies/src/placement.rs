@@ -1,4 +1,4 @@
-//! On which brokers and bookies operators want namespaces to be, in the stored shape.
+//! The stored policies that place namespaces on brokers and bookies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use crate::grants::or_nothing;
 use crate::stored::BundlesData;
 
-/// What holds for a namespace in one cluster alone.
+/// The policies that apply to a namespace in one cluster only.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LocalPolicies {
@@ -24,13 +24,13 @@ pub struct LocalPolicies {
 }
 
 impl LocalPolicies {
-    /// The anti-affinity group in the spelling in which it is compared.
+    /// Returns the anti-affinity group in lower case, which is how groups are compared.
     pub fn apart(&self) -> Option<String> {
         self.namespace_anti_affinity_group.as_deref().filter(|group| !group.is_empty()).map(str::to_lowercase)
     }
 }
 
-/// Groups of bookies, with commas between them.
+/// The primary and secondary bookie groups of a namespace, each as a comma-separated list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BookieAffinity {
     #[serde(rename = "bookkeeperAffinityGroupPrimary", skip_serializing_if = "Option::is_none")]
@@ -39,17 +39,17 @@ pub struct BookieAffinity {
     pub secondary: Option<String>,
 }
 
-/// Brokers that may fail together.
+/// A set of brokers that may fail together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailureDomain {
     #[serde(default, deserialize_with = "or_nothing")]
     pub brokers: BTreeSet<String>,
 }
 
-/// Those of a cluster, by name.
+/// The isolation policies of a cluster, by name.
 pub type IsolationPolicies = BTreeMap<String, IsolationPolicy>;
 
-/// Which brokers are kept for which namespaces, all as regular expressions.
+/// Reserves brokers for namespaces. Both are given as regular expressions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IsolationPolicy {
@@ -65,7 +65,8 @@ pub struct IsolationPolicy {
 }
 
 impl IsolationPolicy {
-    /// With fewer primary brokers the secondary ones help out. `None`: it is not said in the form that the original needs.
+    /// Returns the number of primary brokers below which secondary ones are used, or `None` if `auto_failover_policy`
+    /// does not have the form that Pulsar requires.
     pub fn min_primaries(&self) -> Option<usize> {
         let number = |name: &str| match &self.auto_failover_policy["parameters"][name] {
             Value::String(text) => text.parse::<usize>().ok(),
@@ -77,7 +78,7 @@ impl IsolationPolicy {
     }
 }
 
-/// Which namespaces are unloaded when a policy is set.
+/// Selects which namespaces are unloaded when an isolation policy is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UnloadScope {

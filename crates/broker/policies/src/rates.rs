@@ -1,26 +1,26 @@
-//! Rates as policies give them. What is not above 0 does not limit.
+//! Rate limits in the form that policies store them. A value of 0 or less means unlimited.
 
 use serde::{Deserialize, Serialize};
 
-/// Of sending to consumers, subscriptions or other clusters.
+/// A rate limit on dispatching to consumers, subscriptions or other clusters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DispatchRate {
     pub dispatch_throttling_rate_in_msg: i32,
     pub dispatch_throttling_rate_in_byte: i64,
-    /// On top of what is published in that time.
+    /// If true, the rate is added to the amount published in the same period.
     pub relative_to_publish_rate: bool,
     pub rate_period_in_second: i32,
 }
 
 impl DispatchRate {
-    /// One that limits nothing stands for no rate at all, so that the next layer decides.
+    /// Returns `None` for a rate that limits nothing, so that the next layer decides.
     pub(crate) fn if_limiting(self) -> Option<Self> {
         (self.dispatch_throttling_rate_in_msg > 0 || self.dispatch_throttling_rate_in_byte > 0).then_some(self)
     }
 }
 
-/// Of a topic's producers together, a second.
+/// A rate limit per second on all producers of a topic together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PublishRate {
@@ -40,7 +40,7 @@ impl PublishRate {
     }
 }
 
-/// How often one consumer may subscribe.
+/// A limit on how often one consumer may subscribe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubscribeRate {

@@ -1,8 +1,8 @@
-//! `/admin/resourcegroups/<group>`
+//! Resource groups, stored at `/admin/resourcegroups/<group>`.
 
 use serde::{Deserialize, Serialize};
 
-/// Rates that all topics of the namespaces in a group share, a second. What is not above 0 does not limit.
+/// Rate limits per second that all topics of the group's namespaces share. A value of 0 or less means unlimited.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ResourceGroup {
@@ -27,7 +27,7 @@ impl Default for ResourceGroup {
 }
 
 impl ResourceGroup {
-    /// Takes over what another sets; -1 stands for "as before", as in the original.
+    /// Applies the values that `with` sets. As in Pulsar, -1 means "unchanged".
     pub fn update(&mut self, with: ResourceGroup) {
         fn given<T: PartialEq + From<i8>>(new: Option<T>, old: &mut Option<T>) {
             if let Some(new) = new.filter(|new| *new != T::from(-1)) {

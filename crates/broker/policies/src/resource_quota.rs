@@ -1,24 +1,24 @@
-//! `/loadbalance/resource-quota/default`, and `…/<bundle>`
+//! Resource quotas, stored at `/loadbalance/resource-quota/default` and `/loadbalance/resource-quota/<bundle>`.
 
 use serde::{Deserialize, Serialize};
 
-/// The load that a bundle is expected to bring, for those who balance load. It limits nothing.
+/// The expected load of a bundle, as a hint for load managers. It limits nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ResourceQuota {
     pub msg_rate_in: f64,
     pub msg_rate_out: f64,
-    /// Bytes a second, as the next.
+    /// Bytes per second, like `bandwidth_out`.
     pub bandwidth_in: f64,
     pub bandwidth_out: f64,
-    /// Megabytes.
+    /// Memory in megabytes.
     pub memory: f64,
-    /// What is measured may take its place.
+    /// If true, measured values may replace this quota.
     pub dynamic: bool,
 }
 
 impl ResourceQuota {
-    /// What the original assumes while nothing is stored.
+    /// The quota that Pulsar assumes while none is stored.
     pub const INITIAL: Self = Self {
         msg_rate_in: 40.0,
         msg_rate_out: 120.0,

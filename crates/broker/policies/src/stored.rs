@@ -1,4 +1,4 @@
-//! The JSON objects below `/admin`. Their shapes are public; what this version does not know is kept as it is.
+//! The JSON objects below `/admin`. Their shapes are public, and fields that this version does not know are preserved.
 
 use std::collections::BTreeMap;
 
@@ -6,18 +6,18 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::unknown::{Unknown, keep_unknown_members};
 
-/// A limit of the original: a negative one is none.
+/// Deserializes a limit in Pulsar's form, where a negative value means that it is not set.
 fn limit<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
     let Some(number) = Option::<i64>::deserialize(from)?.filter(|number| *number >= 0) else { return Ok(None) };
     u32::try_from(number).map(Some).map_err(serde::de::Error::custom)
 }
 
-/// A time that has always passed, if it is negative.
+/// Deserializes a duration, treating a negative value as 0 (always elapsed).
 fn from_0<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
     Ok(limit(from)?.unwrap_or(0))
 }
 
-/// `/admin/clusters/<cluster>`. What this version does not know is kept.
+/// A cluster, stored at `/admin/clusters/<cluster>`. Unknown fields are preserved.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterData {
@@ -33,7 +33,7 @@ pub struct ClusterData {
     pub rest: serde_json::Map<String, serde_json::Value>,
 }
 
-/// `/loadbalance/leader`
+/// The leader broker, stored at `/loadbalance/leader`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LeaderBroker {
@@ -41,7 +41,7 @@ pub struct LeaderBroker {
     pub service_url: String,
 }
 
-/// `/admin/policies/<tenant>`
+/// A tenant, stored at `/admin/policies/<tenant>`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TenantInfo {
@@ -52,6 +52,7 @@ pub struct TenantInfo {
     pub rest: serde_json::Map<String, serde_json::Value>,
 }
 
+/// The bundles of a namespace. `boundaries` are hashes in hexadecimal, such as `0x00000000`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BundlesData {
@@ -59,6 +60,7 @@ pub struct BundlesData {
     pub num_bundles: u32,
 }
 
+/// Overrides the broker's settings for automatic topic creation in a namespace.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AutoTopicCreationOverride {
@@ -69,12 +71,14 @@ pub struct AutoTopicCreationOverride {
     pub default_num_partitions: Option<u32>,
 }
 
+/// Overrides the broker's setting for automatic subscription creation.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AutoSubscriptionCreationOverride {
     pub allow_auto_subscription_creation: bool,
 }
 
+/// How long, and up to what size, acknowledged messages are kept. -1 means unlimited.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RetentionPolicies {
@@ -83,42 +87,42 @@ pub struct RetentionPolicies {
     pub retention_size_in_mb: i64,
 }
 
-/// What happens while a backlog is over its quota.
+/// The action to take while a backlog exceeds its quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BacklogPolicy {
-    /// Producers are kept out, and their clients wait.
+    /// Producers are refused, and their clients wait.
     #[default]
     ProducerRequestHold,
-    /// Producers are kept out, and their clients fail what they have to send.
+    /// Producers are refused, and their clients fail their pending sends.
     ProducerException,
-    /// The oldest messages count as acknowledged.
+    /// The oldest messages are acknowledged.
     ConsumerBacklogEviction,
 }
 
-/// How large or how old the backlog of a topic may be.
+/// A limit on the size or age of a topic's backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredBacklogQuota", into = "StoredBacklogQuota")]
 pub struct BacklogQuota {
-    /// Below 0: no limit.
+    /// The size limit. A negative value means unlimited.
     pub limit_bytes: i64,
-    /// Up to 0: no limit.
+    /// The age limit. A value of 0 or less means unlimited.
     pub limit_seconds: i64,
     pub policy: BacklogPolicy,
 }
 
 impl Default for BacklogQuota {
-    /// No limits.
+    /// Returns a quota without limits.
     fn default() -> Self {
         Self { limit_bytes: -1, limit_seconds: -1, policy: BacklogPolicy::default() }
     }
 }
 
-/// What is left out is 0, as the original reads it.
+/// The stored form of a [`BacklogQuota`]. A missing number is 0, as Pulsar reads it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct StoredBacklogQuota {
-    /// The older name of the next, written beside it.
+    /// The older name of `limit_size`. Both are written.
     limit: i64,
     limit_size: Option<i64>,
     limit_time: i64,
@@ -139,19 +143,19 @@ impl From<BacklogQuota> for StoredBacklogQuota {
     }
 }
 
-/// The backlog quotas of a namespace, by type. `None`: what the broker is set to.
+/// The backlog quotas of a namespace, by type. `None` means that the broker's setting applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BacklogQuotas {
-    /// Its limit in bytes counts.
+    /// The quota by size. Only its limit in bytes is used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub destination_storage: Option<BacklogQuota>,
-    /// Its limit in seconds counts.
+    /// The quota by age. Only its limit in seconds is used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message_age: Option<BacklogQuota>,
 }
 
-/// Which topics of a namespace are inactive.
+/// Selects which topics of a namespace count as inactive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum InactiveTopicDeleteMode {
@@ -160,7 +164,7 @@ pub enum InactiveTopicDeleteMode {
     DeleteWhenSubscriptionsCaughtUp,
 }
 
-/// Whether and when topics that nobody uses are deleted, instead of what the broker is set to.
+/// Whether and when inactive topics are deleted. Overrides the broker's settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct InactiveTopicPolicies {
@@ -170,21 +174,21 @@ pub struct InactiveTopicPolicies {
     pub delete_while_inactive: bool,
 }
 
-/// On how many bookies a namespace's new ledgers lie, and how often cursors are written.
+/// The ensemble and quorums of a namespace's new ledgers, and how often its cursors are written.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PersistencePolicies {
     pub bookkeeper_ensemble: i32,
     pub bookkeeper_write_quorum: i32,
     pub bookkeeper_ack_quorum: i32,
-    /// Cursor writes a second for acknowledgements without a receipt; up to 0: no limit.
+    /// Cursor writes per second for acknowledgements without a receipt. A value of 0 or less means unlimited.
     pub managed_ledger_max_mark_delete_rate: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub managed_ledger_storage_class_name: Option<String>,
 }
 
 impl Default for PersistencePolicies {
-    /// What the original reads out of an object that leaves fields out.
+    /// Returns the values that Pulsar assumes for missing fields.
     fn default() -> Self {
         Self {
             bookkeeper_ensemble: 2,
@@ -196,7 +200,8 @@ impl Default for PersistencePolicies {
     }
 }
 
-/// `/admin/policies/<tenant>/<namespace>`. The fields this version acts on are typed; all others are kept as they are.
+/// A namespace's policies, stored at `/admin/policies/<tenant>/<namespace>`. The fields that this version acts on are
+/// typed, and all others are preserved.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(remote = "Self", default)]
 pub struct Policies {
@@ -212,18 +217,18 @@ pub struct Policies {
     pub backlog_quota_map: BacklogQuotas,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inactive_topic_policies: Option<InactiveTopicPolicies>,
-    /// 0: messages do not expire.
+    /// Message time to live. 0 means that messages do not expire.
     #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
     pub message_ttl_in_seconds: Option<u32>,
-    /// Up to 0: subscriptions that nobody uses stay.
+    /// Time after which an unused subscription is deleted. A value of 0 or less means never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subscription_expiration_time_minutes: Option<i32>,
-    /// Bytes; 0: topics are compacted only when somebody asks for it.
+    /// Number of uncompacted bytes that triggers a compaction. 0 means compaction on request only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compaction_threshold: Option<i64>,
     #[serde(rename = "deduplicationEnabled", skip_serializing_if = "Option::is_none")]
     pub deduplication_enabled: Option<bool>,
-    /// 0: snapshots are taken after so many entries only.
+    /// Time between deduplication snapshots. 0 means that snapshots are triggered only by the number of entries.
     #[serde(
         deserialize_with = "limit",
         rename = "deduplicationSnapshotIntervalSeconds",
@@ -246,21 +251,22 @@ pub struct Policies {
     pub max_topics_per_namespace: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub persistence: Option<PersistencePolicies>,
-    /// `Exclusive`, `Shared`, `Failover`, `Key_Shared`; empty: what the broker's settings allow.
+    /// The allowed subscription types: `Exclusive`, `Shared`, `Failover`, `Key_Shared`. If empty, the broker's settings
+    /// apply.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub subscription_types_enabled: Vec<String>,
     pub encryption_required: bool,
     pub deleted: bool,
     #[serde(flatten)]
     pub rest: serde_json::Map<String, serde_json::Value>,
-    /// Inside the typed fields.
+    /// Unknown members found inside the typed fields.
     #[serde(skip)]
     pub unknown: Unknown,
 }
 
 keep_unknown_members!(Policies);
 
-/// `/admin/partitioned-topics/…`
+/// The metadata of a partitioned topic, stored below `/admin/partitioned-topics`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(default)]
 pub struct PartitionedTopicMetadata {
@@ -278,14 +284,15 @@ mod tests {
 
     use super::*;
 
-    /// Through its type and back, changed on the way.
+    /// Deserializes policies, applies `change`, and serializes them again.
     fn rewritten(stored: Value, change: impl FnOnce(&mut Policies)) -> Value {
         let mut policies: Policies = serde_json::from_value(stored).unwrap();
         change(&mut policies);
         serde_json::to_value(&policies).unwrap()
     }
 
-    /// What the original writes for a namespace, with -1 where a limit was taken back, and what a later version may add.
+    /// Returns policies as Pulsar writes them, with -1 for removed limits, and with fields that a later version might
+    /// add.
     fn of_a_later_version() -> Value {
         json!({
             "replication_clusters": ["a"],

@@ -1,4 +1,4 @@
-//! The policies of one topic.
+//! Topic-level policies.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use crate::stored::{
 };
 use crate::unknown::{Unknown, keep_unknown_members};
 
-/// Whether policies are for one cluster or for all that a topic is replicated to.
+/// Whether policies apply in one cluster, or in all clusters to which a topic is replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Scope {
     Local,
     Global,
 }
 
-/// Names of filters that look at each entry before it is sent, with commas between them.
+/// The comma-separated names of the filters that inspect each entry before it is dispatched.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct EntryFilters {
@@ -26,7 +26,7 @@ pub struct EntryFilters {
     pub entry_filter_names: Option<String>,
 }
 
-/// What one subscription of a topic has of its own.
+/// The policies of one subscription of a topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubscriptionPolicies {
@@ -34,19 +34,20 @@ pub struct SubscriptionPolicies {
     pub dispatch_rate: Option<DispatchRate>,
 }
 
-/// What has been set for one topic: the JSON shape, whose names are also those of the Avro record.
+/// The policies that are set on one topic. The JSON field names are also those of the Avro record.
 ///
-/// `None` and what is empty: not set. Numbers below 0 mean the same, but are shown as they were set.
+/// `None` and empty collections mean "not set". Negative numbers mean the same, but are reported as they were set.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", remote = "Self", default)]
 pub struct TopicPolicies {
-    /// For the topic in all clusters that it is replicated to. It counts only where there are no local policies.
+    /// True if the policies apply in all clusters to which the topic is replicated. They take effect only where there
+    /// are no local policies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_global: Option<bool>,
     pub back_log_quota_map: BacklogQuotas,
-    /// `Exclusive`, `Shared`, `Failover`, `Key_Shared`
+    /// The allowed subscription types: `Exclusive`, `Shared`, `Failover`, `Key_Shared`.
     pub subscription_types_enabled: Vec<String>,
-    /// By the name of the subscription.
+    /// Policies of single subscriptions, by subscription name.
     pub subscription_policies: BTreeMap<String, SubscriptionPolicies>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication_clusters: Option<Vec<String>>,
@@ -74,7 +75,7 @@ pub struct TopicPolicies {
     pub max_unacked_messages_on_consumer: Option<i32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_unacked_messages_on_subscription: Option<i32>,
-    /// Bytes.
+    /// Maximum message size in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_message_size: Option<i32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -85,7 +86,7 @@ pub struct TopicPolicies {
     pub delayed_delivery_max_delay_in_millis: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dispatcher_pause_on_ack_state_persistent_enabled: Option<bool>,
-    /// Nothing here acts on them: they are kept for those that do.
+    /// Offload policies. Hulse does not act on them, and preserves them for brokers that do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offload_policies: Option<Map<String, Value>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -100,7 +101,7 @@ pub struct TopicPolicies {
     pub publish_rate: Option<PublishRate>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subscribe_rate: Option<SubscribeRate>,
-    /// Bytes.
+    /// Number of uncompacted bytes that triggers a compaction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compaction_threshold: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -111,10 +112,10 @@ pub struct TopicPolicies {
     pub entry_filters: Option<EntryFilters>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_subscription_creation_override: Option<AutoSubscriptionCreationOverride>,
-    /// What later versions have added.
+    /// Fields that later versions have added.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
-    /// Inside the typed fields.
+    /// Unknown members found inside the typed fields.
     #[serde(skip)]
     pub unknown: Unknown,
 }
@@ -122,7 +123,7 @@ pub struct TopicPolicies {
 keep_unknown_members!(TopicPolicies);
 
 impl TopicPolicies {
-    /// Nothing is set.
+    /// Returns empty policies of the given scope.
     pub fn of(scope: Scope) -> Self {
         Self { is_global: Some(scope == Scope::Global), ..Self::default() }
     }

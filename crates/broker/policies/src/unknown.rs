@@ -1,23 +1,24 @@
-//! Members of JSON objects that their Rust types have no field for: kept, so that writing an object back loses nothing.
+//! Preserves the members of JSON objects that their Rust types have no field for, so that writing an object back loses
+//! nothing.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-/// What an object held, at any depth, beyond what its type reads and writes.
+/// The members of an object, at any depth, that its type does not read and write.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Unknown(BTreeMap<String, Member>);
 
 #[derive(Clone, Debug, PartialEq)]
 enum Member {
-    /// The type has no such member, or leaves it out because its value means "not set".
+    /// The type has no such member, or omits it because its value means "not set".
     Whole(Value),
-    /// The member is known; something inside it is not.
+    /// The member is known, but contains unknown members.
     Inside(Unknown),
 }
 
 impl Unknown {
-    /// What is in `stored` and not in `known`, which is the same object after it went through its type.
+    /// Returns what is in `stored` but not in `known`, which is the same object after a round trip through its type.
     pub(crate) fn between(stored: &Map<String, Value>, known: &Map<String, Value>) -> Self {
         let mut unknown = BTreeMap::new();
         for (name, value) in stored.iter().filter(|(_, value)| !value.is_null()) {
@@ -37,7 +38,8 @@ impl Unknown {
         self.0.is_empty()
     }
 
-    /// Adds what is kept. What the type writes counts, and nothing comes back into an object that is gone.
+    /// Adds the preserved members to `known`. Values that the type wrote take precedence, and nothing is restored into
+    /// an object that was removed.
     pub(crate) fn fill(&self, known: &mut Map<String, Value>) {
         for (name, member) in &self.0 {
             match (member, known.get_mut(name)) {
@@ -49,8 +51,8 @@ impl Unknown {
     }
 }
 
-/// `Serialize` and `Deserialize` of a type with a field `unknown: Unknown`, around what is derived with
-/// `#[serde(remote = "Self")]`.
+/// Implements `Serialize` and `Deserialize` for a type with a field `unknown: Unknown`, by wrapping the code derived
+/// with `#[serde(remote = "Self")]`.
 macro_rules! keep_unknown_members {
     ($type:ty) => {
         impl<'de> serde::Deserialize<'de> for $type {

@@ -1,4 +1,4 @@
-//! Bytes of strangers: no reader panics, and what is read comes back as it was.
+//! Untrusted input: no decoder panics, and what is decoded survives a round trip.
 #![expect(clippy::unwrap_used, reason = "tests; the lint does not see that helpers of tests are tests")]
 
 use policies::avro::Schema;
@@ -22,7 +22,7 @@ fn event() -> Vec<u8> {
     Event::set(&topic, &policies, "a", schema()).unwrap().value.unwrap()
 }
 
-/// Numbers, texts, and objects of them.
+/// Generates numbers, strings and objects of them.
 fn anything() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![any::<i32>().prop_map(Value::from), "[a-z]{0,3}".prop_map(Value::from), Just(json!(true))];
     leaf.prop_recursive(3, 12, 3, |inner| {
@@ -68,7 +68,7 @@ fn an_event_that_ends_early_is_refused() {
     }
 }
 
-/// Few bytes that stand for much, or for ever more.
+/// Short inputs that claim to contain a large or infinite amount of data.
 #[test]
 fn values_cannot_be_larger_than_their_bytes_allow() {
     let check = |schema: &str, value: &[u8], expected: &str| {
@@ -82,8 +82,8 @@ fn values_cannot_be_larger_than_their_bytes_allow() {
     check(
         r#"{"type":"record","name":"a","fields":[{"name":"a","type":"a"}]}"#,
         &[],
-        "the values lie in each other too deeply",
+        "the values are nested too deeply",
     );
     let deep = format!("{}\"int\"{}", r#"{"type":"array","items":"#.repeat(100), "}".repeat(100));
-    check(&deep, &[], "the types of the schema lie in each other too deeply");
+    check(&deep, &[], "the types of the schema are nested too deeply");
 }

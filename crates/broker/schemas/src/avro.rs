@@ -1,18 +1,19 @@
-//! Avro's rules of schema resolution: whether data written with one schema can be read with another.
+//! Avro's schema resolution rules: whether data written with one schema can be read with another.
 //!
-//! Source: the Avro specification, "Schema Resolution". Schemas come from strangers, so depth and work are bounded.
+//! Source: the Avro specification, "Schema Resolution". Schemas come from untrusted clients, so depth and work are
+//! bounded.
 
 use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value};
 
-/// Comparisons of two types that one question may take; the largest schemas in use need some thousands.
+/// Maximum number of type comparisons in one compatibility check. The largest schemas in use need a few thousand.
 const MAX_STEPS: usize = 200_000;
 
-/// Types inside types, by name or directly.
+/// Maximum nesting depth of types, whether inline or by name.
 const MAX_DEPTH: usize = 256;
 
-/// A parsed schema. Named types are looked up by number, so that they may contain themselves.
+/// A parsed schema. Named types are referenced by index, so that they can contain themselves.
 #[derive(Debug)]
 pub(super) struct Avro {
     root: Type,
@@ -25,11 +26,11 @@ enum Type {
     Array(Box<Type>),
     Map(Box<Type>),
     Union(Vec<Type>),
-    /// Index in [`Avro::named`].
+    /// An index into [`Avro::named`].
     Named(usize),
 }
 
-/// What a union may have once.
+/// The identity of a union branch. A union may contain each only once.
 #[derive(PartialEq, Eq, Hash)]
 enum Branch {
     Primitive(Primitive),
@@ -53,7 +54,7 @@ enum Primitive {
 #[derive(Debug)]
 struct Named {
     full_name: String,
-    /// Full names.
+    /// The aliases, as full names.
     aliases: Vec<String>,
     shape: Shape,
 }
@@ -68,7 +69,7 @@ enum Shape {
     Fixed {
         size: u64,
     },
-    /// Its parts are being read.
+    /// A placeholder while the type's parts are being parsed.
     Unfinished,
 }
 
@@ -81,8 +82,10 @@ struct Field {
 }
 
 impl Avro {
+    /// Parses a schema from its JSON text.
+    ///
     /// # Errors
-    /// What is wrong with it, for a human.
+    /// A human-readable description of the problem.
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
         let value: Value = serde_json::from_slice(text).map_err(|error| format!("not JSON: {error}"))?;
         let mut reader = Reader { named: Vec::new(), by_name: HashMap::new() };
@@ -94,10 +97,10 @@ impl Avro {
         &self.named[index]
     }
 
-    /// Whether every value written as `writer` can be read as this schema.
+    /// Checks that every value written with `writer` can be read with this schema.
     ///
     /// # Errors
-    /// The first reason why not, or that the schemas are too complex to tell.
+    /// The first incompatibility, or that the schemas are too complex to compare.
     pub(super) fn can_read(&self, writer: &Avro) -> Result<(), String> {
         Resolution { reader: self, writer, assumed: HashSet::new(), steps: 0 }.check(&self.root, &writer.root, 0)
     }
@@ -184,7 +187,8 @@ impl Reader {
         }
     }
 
-    /// Gives a named type its number before its parts are read; they may name it. Answers their namespace, too.
+    /// Assigns a named type its index before its parts are parsed, because they may refer to it. Also returns the
+    /// namespace for those parts.
     fn declare(&mut self, object: &Map<String, Value>, namespace: &str) -> Result<(usize, String), String> {
         let name = text(object, "name")?;
         let given = object.get("namespace").and_then(Value::as_str).unwrap_or(namespace);
@@ -240,7 +244,8 @@ fn strings<'a>(object: &'a Map<String, Value>, name: &str) -> impl Iterator<Item
 struct Resolution<'a> {
     reader: &'a Avro,
     writer: &'a Avro,
-    /// Pairs of named types under way: what contains itself is compatible if its other parts are.
+    /// The pairs of named types that are assumed compatible while they are being compared: a recursive type is
+    /// compatible if its other parts are.
     assumed: HashSet<(usize, usize)>,
     steps: usize,
 }
@@ -286,7 +291,7 @@ impl Resolution<'_> {
     fn check_named(&mut self, reader: usize, writer: usize, depth: usize) -> Result<(), String> {
         let (reading, writing) = (self.reader, self.writer);
         let (reader, writer) = (reading.name(reader), writing.name(writer));
-        // A record is what its fields are, whatever its name: so the original's parser has it.
+        // Records are compared by their fields regardless of their names, as Pulsar's parser does.
         let same = matches!((&reader.shape, &writer.shape), (Shape::Record(_), Shape::Record(_)))
             || simple(&reader.full_name) == simple(&writer.full_name)
             || reader.aliases.contains(&writer.full_name);
@@ -336,7 +341,7 @@ fn reads(reader: Primitive, writer: Primitive) -> bool {
     }
 }
 
-/// Without the namespace: that may change.
+/// Returns a name without its namespace, which is allowed to change.
 fn simple(name: &str) -> &str {
     name.rsplit_once('.').map_or(name, |(_, simple)| simple)
 }
@@ -379,7 +384,7 @@ mod tests {
             )
         };
         let q = |name: &str| format!("\"{name}\"");
-        // Reader, writer, whether it can read.
+        // Each case has the reader's schema, the writer's, and whether they are compatible.
         let cases = [
             (base.clone(), base.clone(), true),
             (base.clone(), more.clone(), true),
@@ -435,7 +440,7 @@ mod tests {
         }
     }
 
-    /// A stranger's schema takes neither the stack nor the processor.
+    /// An untrusted schema can exhaust neither the stack nor the CPU.
     #[test]
     fn chains_and_squares_are_given_up() {
         let mut chain = String::from("[");
@@ -445,7 +450,7 @@ mod tests {
         }
         chain.pop();
         chain.push(']');
-        // Only the last: it contains all others.
+        // The last record of the chain contains all others.
         let deep = Avro::parse(chain.as_bytes()).unwrap();
         let wide = |count: usize| {
             let branches: Vec<String> =

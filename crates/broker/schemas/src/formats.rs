@@ -1,9 +1,9 @@
-//! The original's formats (proto2): what lies in `/schemas/…` and in the ledgers of schemas.
+//! Pulsar's storage formats (proto2) for the nodes below `/schemas` and for schema ledgers.
 
 use bytes::Bytes;
 use prost::Message;
 
-/// Value of `/schemas/<tenant>/<namespace>/<topic>`.
+/// The value of the node `/schemas/<tenant>/<namespace>/<topic>`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SchemaLocator {
     /// The newest version.
@@ -20,7 +20,7 @@ pub(super) struct IndexEntry {
     pub version: i64,
     #[prost(message, required, tag = "2")]
     pub position: PositionInfo,
-    /// SHA-256 of the schema's data; empty for a deletion.
+    /// SHA-256 of the schema's data. Empty for a tombstone.
     #[prost(bytes = "bytes", required, tag = "3")]
     pub hash: Bytes,
 }
@@ -36,10 +36,10 @@ pub(super) struct PositionInfo {
 /// The only entry of a version's ledger.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SchemaEntry {
-    /// A [`SchemaInfo`].
+    /// An encoded [`SchemaInfo`].
     #[prost(bytes = "bytes", required, tag = "2")]
     pub schema_data: Bytes,
-    /// The versions before; for the first one, itself without a place.
+    /// The earlier versions. The first version lists itself, without a position.
     #[prost(message, repeated, tag = "5")]
     pub index: Vec<IndexEntry>,
 }
@@ -50,7 +50,7 @@ pub(super) struct SchemaInfo {
     pub schema_id: String,
     #[prost(string, required, tag = "2")]
     pub user: String,
-    /// One more than the number on the wire.
+    /// The schema type: its number in the wire protocol plus one.
     #[prost(int32, required, tag = "3")]
     pub kind: i32,
     #[prost(bytes = "bytes", required, tag = "4")]
@@ -75,7 +75,7 @@ pub(super) struct KeyValuePair {
 mod tests {
     use super::*;
 
-    /// The original's bytes for version 0 at entry 0 of ledger 14.
+    /// Pulsar's bytes for version 0 at entry 0 of ledger 14.
     #[test]
     fn a_locator_reads_and_writes_as_the_original() {
         let entry = [&[0x08, 0x00, 0x12, 0x04, 0x08, 0x0e, 0x10, 0x00, 0x1a, 0x20][..], &[7; 32]].concat();

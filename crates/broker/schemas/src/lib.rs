@@ -1,8 +1,14 @@
-//! Schemas of topics: what types messages have, in which versions, and which new version may follow.
+//! The schema registry: the schema versions of topics, and the rules for which new version may follow.
 //!
-//! Lives here: the registry ([`SchemaRegistry`]), its durable form (`storage`, `formats`), what a new version must be able to
-//! read or be read by (`rules`, `avro`). Must never know: command frames, HTTP, what a message holds.
-//! Tests: tables beside `avro` and `rules`, `tests/end_to_end/schemas.rs` through the door.
+//! This crate contains the registry, its durable form and the compatibility checks. It must not depend on command
+//! frames, HTTP or the contents of messages.
+//!
+//! Read [`SchemaRegistry`] first. Table tests are in `avro` and `rules`, and `tests/end_to_end/schemas.rs` of the
+//! `broker` crate tests the registry through the broker's API.
+//!
+//! - To change how versions are registered and deleted, start in `registry`.
+//! - To change the compatibility checks, start in `rules` and `avro`.
+//! - To change what is stored, start in `storage` and `formats`.
 
 mod avro;
 mod formats;

@@ -1,4 +1,4 @@
-//! The schemas of all topics: asked for, registered, checked, deleted.
+//! Looks up, registers, checks and deletes the schemas of topics.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,15 +12,17 @@ use sha2::{Digest as _, Sha256};
 use super::rules;
 use super::storage::{Appended, Located, SchemaStorage};
 
+/// The schemas of all topics, stored in the metadata store and in ledgers. Each method takes a schema id, which all
+/// partitions of a topic share.
 pub struct SchemaRegistry {
     storage: SchemaStorage,
 }
 
-/// What a new version of a schema has to fulfil.
+/// The rules that a new version of a schema must satisfy.
 #[derive(Clone, Copy, Debug)]
 pub struct SchemaRules {
     pub compatibility: SchemaCompatibility,
-    /// Producers may bring new versions.
+    /// If true, producers may register new versions.
     pub auto_update: bool,
 }
 
@@ -33,7 +35,7 @@ impl SchemaRegistry {
         Self { storage: SchemaStorage::new(store, ledgers) }
     }
 
-    /// A version by its number, or the newest one. With a schema all its versions are deleted.
+    /// Returns the given version, or the newest one. Deleting a schema hides all its earlier versions.
     pub async fn version(&self, id: &str, version: Option<i64>) -> Result<Option<SchemaVersion>, BrokerError> {
         let Some(found) = self.storage.locate(id).await? else { return Ok(None) };
         let from = version.unwrap_or(found.newest().version);
@@ -48,7 +50,7 @@ impl SchemaRegistry {
         Ok(asked)
     }
 
-    /// The versions since the last deletion, oldest first.
+    /// Returns the versions since the last deletion, oldest first.
     pub async fn versions(&self, id: &str) -> Result<Vec<SchemaVersion>, BrokerError> {
         let Some(found) = self.storage.locate(id).await? else { return Ok(Vec::new()) };
         let mut all = self.read_all(id, &found).await?;
@@ -56,6 +58,7 @@ impl SchemaRegistry {
         Ok(all.split_off(dead))
     }
 
+    /// Returns the storage locations of all versions, oldest first, including deleted ones.
     pub async fn places(&self, id: &str) -> Result<Vec<SchemaPlace>, BrokerError> {
         Ok(self.storage.locate(id).await?.map_or_else(Vec::new, |found| found.places()))
     }
@@ -68,16 +71,16 @@ impl SchemaRegistry {
         Ok(all)
     }
 
-    /// The version that has this definition.
+    /// Finds the version that has this definition.
     pub async fn find(&self, id: &str, schema: &Schema) -> Result<Option<i64>, BrokerError> {
         check_data(schema)?;
         Ok(same(&self.versions(id).await?, schema))
     }
 
-    /// The version that has this definition, which is registered if need be. Durable on return.
+    /// Returns the version that has this definition, registering it if necessary. Durable on return.
     ///
     /// # Errors
-    /// `InvalidSchema`; `IncompatibleSchema`: the rules do not allow it.
+    /// `InvalidSchema`; `IncompatibleSchema` if the rules do not allow the new version.
     pub async fn put(&self, id: &str, schema: &Schema, allowed: SchemaRules) -> Result<i64, BrokerError> {
         check_data(schema)?;
         loop {
@@ -103,7 +106,7 @@ impl SchemaRegistry {
         }
     }
 
-    /// Whether a new version would be allowed.
+    /// Returns whether the schema would be accepted as a new version.
     pub async fn may_follow(
         &self,
         id: &str,
@@ -114,8 +117,11 @@ impl SchemaRegistry {
         Ok(rules::may_follow(&self.versions(id).await?, schema, strategy).is_ok())
     }
 
+    /// Checks a consumer's schema against the registered versions.
+    ///
     /// # Errors
-    /// `IncompatibleSchema`: a consumer with this schema could not read what is in the topic, or there is no schema.
+    /// `IncompatibleSchema` if a consumer with this schema could not read the topic's messages, or the topic has no
+    /// schema.
     pub async fn check_consumer(
         &self,
         id: &str,
@@ -130,8 +136,8 @@ impl SchemaRegistry {
         rules::may_consume(&alive, schema, strategy).map_err(incompatible)
     }
 
-    /// Marks the schema as deleted: what comes next has the number behind the mark's. The number of the mark; `None` without a
-    /// schema.
+    /// Deletes the schema by appending a tombstone version, after which version numbers continue. Returns the
+    /// tombstone's version, or `None` if there is no schema.
     pub async fn mark_deleted(&self, id: &str) -> Result<Option<i64>, BrokerError> {
         loop {
             let Some(found) = self.storage.locate(id).await? else { return Ok(None) };
@@ -147,7 +153,7 @@ impl SchemaRegistry {
         }
     }
 
-    /// Removes all versions. The newest one's number; `None` without a schema.
+    /// Removes all versions. Returns the number of the newest one, or `None` if there is no schema.
     pub async fn delete(&self, id: &str) -> Result<Option<i64>, BrokerError> {
         let newest = self.storage.locate(id).await?.map(|found| found.newest().version);
         self.storage.delete(id).await?;
@@ -159,7 +165,7 @@ fn check_data(schema: &Schema) -> Result<(), BrokerError> {
     rules::validate(schema).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidSchema, why))
 }
 
-/// The versions since the last deletion.
+/// Returns the versions since the last deletion.
 fn alive(all: &[SchemaVersion]) -> &[SchemaVersion] {
     let from = all.iter().rposition(|version| version.deleted).map_or(0, |deleted| deleted + 1);
     &all[from..]
@@ -169,8 +175,8 @@ fn same(all: &[SchemaVersion], schema: &Schema) -> Option<i64> {
     all.iter().find(|version| rules::is_same(&version.schema, schema)).map(|version| version.version)
 }
 
-/// For a person's eyes only: nothing is decided by it.
-#[expect(clippy::disallowed_methods, reason = "the registry is a shell; the time is shown, not used")]
+/// Returns the registration time. It is only displayed, and no decision depends on it.
+#[expect(clippy::disallowed_methods, reason = "the registry is driver code, and the time is only displayed")]
 fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64)
 }

@@ -1,20 +1,20 @@
-//! Which schema may follow which: by type and strategy.
+//! Decides which schema may follow which, by schema type and compatibility strategy.
 
 use broker_types::{Schema, SchemaCompatibility, SchemaType, SchemaVersion};
 use serde_json::Value;
 
 use super::avro::Avro;
 
-/// Whether the data is a schema of its type.
+/// Checks that the data is a valid schema of its type.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A description of the problem.
 pub(super) fn validate(schema: &Schema) -> Result<(), String> {
     match schema.kind {
         SchemaType::Avro | SchemaType::Protobuf => {
             Avro::parse(&schema.data).map(drop).map_err(|why| format!("Invalid schema definition data: {why}"))
         }
-        // Old clients send a JSON schema here.
+        // Old clients send a JSON Schema here instead of an Avro schema.
         SchemaType::Json => match serde_json::from_slice::<Value>(&schema.data) {
             Ok(Value::Object(_)) => Ok(()),
             _ => Avro::parse(&schema.data).map(drop).map_err(|why| format!("Invalid schema definition data: {why}")),
@@ -24,7 +24,7 @@ pub(super) fn validate(schema: &Schema) -> Result<(), String> {
             validate(&key)?;
             validate(&value)
         }),
-        // The Python client sends a word here.
+        // The Python client sends non-empty data for this type.
         SchemaType::String => Ok(()),
         kind if schema.data.is_empty() || kind == SchemaType::None => Ok(()),
         kind => Err(format!(
@@ -35,7 +35,7 @@ pub(super) fn validate(schema: &Schema) -> Result<(), String> {
     }
 }
 
-/// Whether two definitions are the same version.
+/// Returns whether two definitions count as the same version.
 pub(super) fn is_same(one: &Schema, other: &Schema) -> bool {
     if one.kind != other.kind {
         return false;
@@ -43,7 +43,7 @@ pub(super) fn is_same(one: &Schema, other: &Schema) -> bool {
     if one.data == other.data {
         return true;
     }
-    // Layout and documentation of the text say nothing.
+    // Whitespace and `doc` attributes do not distinguish versions.
     is_avro(one.kind)
         && match (serde_json::from_slice::<Value>(&one.data), serde_json::from_slice::<Value>(&other.data)) {
             (Ok(mut one), Ok(mut other)) => {
@@ -70,10 +70,10 @@ fn is_avro(kind: SchemaType) -> bool {
     matches!(kind, SchemaType::Avro | SchemaType::Json | SchemaType::Protobuf)
 }
 
-/// Whether a new version may follow the ones before.
+/// Checks that a new version may follow the earlier ones.
 ///
 /// # Errors
-/// Why not.
+/// A description of the incompatibility.
 pub(super) fn may_follow(before: &[SchemaVersion], new: &Schema, strategy: SchemaCompatibility) -> Result<(), String> {
     if strategy == SchemaCompatibility::AlwaysCompatible {
         return Ok(());
@@ -82,10 +82,10 @@ pub(super) fn may_follow(before: &[SchemaVersion], new: &Schema, strategy: Schem
     before[from..].iter().try_for_each(|version| check(&version.schema, new, strategy))
 }
 
-/// Whether a consumer may read what is written with these versions.
+/// Checks that a consumer can read messages written with these versions.
 ///
 /// # Errors
-/// Why not.
+/// A description of the incompatibility.
 pub(super) fn may_consume(
     written: &[SchemaVersion],
     reader: &Schema,
@@ -114,7 +114,7 @@ fn check(before: &Schema, new: &Schema, strategy: SchemaCompatibility) -> Result
             let parse = |schema: &Schema| Avro::parse(&schema.data);
             let (old, new) = match (parse(before), parse(new)) {
                 (Ok(old), Ok(new)) => (old, new),
-                // Before a topic's data was described in Avro, it could not be checked.
+                // An old JSON schema that is not in Avro's syntax cannot be checked.
                 (Err(_), _) if new.kind == SchemaType::Json => return Ok(()),
                 (Err(why), _) | (_, Err(why)) => return Err(format!("Incompatible schema: {why}")),
             };
@@ -156,7 +156,7 @@ fn root_message(schema: &Schema) -> Result<String, String> {
     }
 }
 
-/// The two schemas of a KEY_VALUE schema, with their types from its properties.
+/// Splits a KEY_VALUE schema into its two schemas, taking their types from its properties.
 fn key_and_value(schema: &Schema) -> Result<(Schema, Schema), String> {
     let wrong = || "Invalid schema definition data: not a key schema and a value schema".to_owned();
     let (key, value) = schema.key_and_value().ok_or_else(wrong)?;
@@ -198,7 +198,8 @@ mod tests {
 
     #[test]
     fn each_strategy_asks_its_own_question() {
-        // Strategy, whether A may be followed by AB, AB by A, A by AB with a default, and AB then A by AB.
+        // Each row has the strategy, and whether these are allowed: A to AB, AB to A, A to AB with a default, and AB
+        // then A to AB.
         for (strategy, expected) in [
             ("ALWAYS_INCOMPATIBLE", [false, false, false, false]),
             ("ALWAYS_COMPATIBLE", [true, true, true, true]),

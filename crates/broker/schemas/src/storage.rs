@@ -1,4 +1,4 @@
-//! Schemas on disk: a locator in the metadata store, and a ledger of one entry for each version.
+//! Durable schema storage: a locator in the metadata store, and a ledger with one entry for each version.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use tenancy::metadata_error;
 
 use super::formats::{IndexEntry, KeyValuePair, PositionInfo, SchemaEntry, SchemaInfo, SchemaLocator};
 
-/// Bytes of schemas kept in memory. What a ledger holds never changes, so nothing here gets old.
+/// Size limit of the schema cache in bytes. A ledger's contents never change, so cached entries never become stale.
 const MAX_CACHED_BYTES: usize = 16 << 20;
 
-/// Estimate of what a cached schema takes beside its data.
+/// Estimated memory of a cached schema in addition to its data.
 const CACHED_OVERHEAD: usize = 512;
 
 pub(super) struct SchemaStorage {
@@ -32,7 +32,7 @@ struct Cache {
     bytes: usize,
 }
 
-/// The versions of a schema, as a reader found them.
+/// A schema's locator, with the node version at which it was read.
 pub(super) struct Located {
     locator: SchemaLocator,
     node_version: i64,
@@ -52,10 +52,10 @@ fn place(entry: &IndexEntry) -> SchemaPlace {
     SchemaPlace { version: entry.version, ledger: entry.position.ledger_id, entry: entry.position.entry_id }
 }
 
-/// What became of an attempt to add a version.
+/// The result of an attempt to add a version.
 pub(super) enum Appended {
     Version(i64),
-    /// Somebody else was faster, or deleted the schema: look again.
+    /// A concurrent request added a version or deleted the schema. Read the locator again.
     Raced,
 }
 
@@ -73,7 +73,7 @@ impl SchemaStorage {
         Ok(Some(Located { locator, node_version: node.stat.version }))
     }
 
-    /// One version of those that were found.
+    /// Reads the version that is stored at a location.
     pub(super) async fn read(&self, id: &str, place: SchemaPlace) -> Result<SchemaVersion, BrokerError> {
         let info = self.info(id, place).await?;
         let kind = SchemaType::from_wire(info.kind - 1).ok_or_else(|| broken(id, "unknown type"))?;
@@ -107,7 +107,7 @@ impl SchemaStorage {
         Ok(info)
     }
 
-    /// Adds a version behind those found. `hash`: SHA-256 of the data. Durable on return.
+    /// Appends a version after those in `found`. `hash` is the SHA-256 of the data. Durable on return.
     pub(super) async fn append(
         &self,
         id: &str,
@@ -120,7 +120,7 @@ impl SchemaStorage {
             schema_id: id.to_owned(),
             user: String::new(),
             kind: kind.wire() + 1,
-            // The cache must not hold the buffer of a whole connection.
+            // Copy the data, so that a slice of it does not keep a connection's whole buffer alive.
             schema: Bytes::copy_from_slice(data),
             timestamp: new.registered_ms,
             deleted: new.deleted,
@@ -151,7 +151,7 @@ impl SchemaStorage {
                 Ok(Appended::Raced)
             }
             Err(error) => {
-                // Unless it may have taken effect, nobody knows the ledger.
+                // Unless the write may have taken effect, nothing refers to the ledger.
                 if !error.is_outcome_unknown() {
                     self.drop_ledger(ledger).await;
                 }
@@ -160,12 +160,12 @@ impl SchemaStorage {
         }
     }
 
-    /// Removes every trace. Idempotent.
+    /// Deletes the locator and all ledgers of a schema. Idempotent.
     pub(super) async fn delete(&self, id: &str) -> Result<(), BrokerError> {
         let path = path_of(id);
         loop {
             let Some(found) = self.locate(id).await? else { return Ok(()) };
-            // First of all, so that nobody is led to a ledger that is gone.
+            // Delete the locator first, so that no reader is directed to a deleted ledger.
             match self.store.delete(&path, Expected::Version(found.node_version)).await {
                 Ok(()) => {
                     for place in found.places() {
@@ -182,11 +182,11 @@ impl SchemaStorage {
 
     async fn drop_ledger(&self, ledger: LedgerId) {
         if let Err(error) = self.ledgers.delete(ledger).await {
-            tracing::warn!(%ledger, %error, "cannot delete the ledger of a schema; it stays as garbage");
+            tracing::warn!(%ledger, %error, "cannot delete the ledger of a schema: it is left orphaned");
         }
     }
 
-    /// Makes a ledger that holds this entry and no more. Durable and closed on return.
+    /// Creates a ledger that holds only this entry. It is durable and closed on return.
     async fn write(&self, id: &str, payload: Bytes) -> Result<LedgerId, BrokerError> {
         let failed = |error: &dyn std::fmt::Display| {
             BrokerError::new(BrokerErrorKind::Persistence, format!("cannot write schema `{id}`: {error}"))

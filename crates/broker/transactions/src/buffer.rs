@@ -1,4 +1,4 @@
-//! What a topic knows of the transactions that have messages in it.
+//! The transaction buffer: a topic's view of the transactions that have messages in it.
 
 mod segments;
 #[cfg(test)]
@@ -13,71 +13,74 @@ use crate::id_set::IdSet;
 
 pub use self::segments::{Listed, Segment, Segments};
 
-/// Follows a topic's log and tells what of it may be read by those who must see all of a transaction or nothing.
+/// Follows a topic's log and determines which entries are readable by consumers, which must see all of a transaction or
+/// none of it.
 ///
-/// A transaction is, for this topic:
+/// The states of a transaction in this topic:
 ///
-/// | from \ by | a message is stored | its end is asked for | the marker is stored | the marker cannot be written |
+/// | state \ event | a message is stored | its end is requested | the marker is stored | the marker cannot be written |
 /// |---|---|---|---|---|
 /// | unknown | open | ending | committed, aborted | |
 /// | open | | ending | committed, aborted | |
-/// | ending | | waits, if it is the same end | committed, aborted | what it was |
-/// | committed, aborted | | done, if it is the same end | | |
+/// | ending | | waits, if the outcome is the same | committed, aborted | the previous state |
+/// | committed, aborted | | done, if the outcome is the same | | |
 ///
-/// An empty field changes nothing. Whatever ends or has ended takes no more messages. Committed ones are forgotten when their
-/// coordinator says that they are over everywhere, aborted ones when the log has nothing of them any more.
+/// An empty cell means no change. A transaction that is ending or has ended accepts no more messages. A committed
+/// transaction is forgotten when its coordinator reports that it has ended on all participants, and an aborted one when
+/// the log no longer holds any of its entries.
 ///
-/// Invariant: before an end is confirmed its marker is durable, so that whoever reads the log anew comes to the same state.
+/// Invariant: an end is confirmed only after its marker is durable, so that replaying the log leads to the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Buffer {
-    /// With the first message of each.
+    /// The open transactions, each with the position of its first message.
     open: BTreeMap<TxnId, Position>,
-    /// The same by that message. The oldest one holds up all readers.
+    /// The open transactions, keyed by the position of their first message. The oldest one blocks all readers.
     firsts: BTreeMap<Position, TxnId>,
-    /// Their markers are on the way to the log.
+    /// Transactions whose markers are being written.
     ending: BTreeMap<TxnId, Outcome>,
     aborted: IdSet,
-    /// The aborted ones by the last ledger that has something of them, oldest first.
+    /// The aborted transactions, grouped by the last ledger that holds one of their entries, oldest first.
     kept_for: VecDeque<KeptFor>,
-    /// Those that may still be asked about.
+    /// Committed transactions for which a request may still arrive.
     committed: IdSet,
-    /// By coordinator: every transaction with a smaller sequence is over everywhere.
+    /// The low-water mark of each coordinator: every transaction with a smaller sequence has ended on all participants.
     over_below: BTreeMap<u64, u64>,
-    /// Nothing in `committed` is over everywhere.
+    /// True if `committed` holds no transaction below its coordinator's low-water mark.
     is_tidy: bool,
 }
 
 #[derive(Clone, Debug)]
 struct KeptFor {
     ledger: i64,
-    /// The last marker there.
+    /// The position of the last marker in this ledger.
     last: Position,
     ids: IdSet,
 }
 
-/// The transaction has ended, or is about to: it takes no more messages.
+/// The transaction has ended or is ending, so it accepts no more messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Transaction [{0}] has been ended. Please use a new transaction to send message.")]
 pub struct HasEnded(pub TxnId);
 
-/// What follows from a request to end a transaction here.
+/// What the caller must do about a request to end a transaction in this topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// Write the marker, then call [`Buffer::stored`] or [`Buffer::marker_failed`].
     Write,
-    /// The marker is on its way already: its fate is the answer.
+    /// The marker is already being written. Answer with the result of that write.
     Wait,
-    /// It has ended like that, or never was here.
+    /// The transaction has already ended with this outcome, or never had messages here.
     Done,
-    /// It ends, or has ended, the other way.
+    /// The transaction is ending or has ended with the opposite outcome.
     Contradicts,
 }
 
 impl Buffer {
-    /// Whether a message may be written as part of the transaction.
+    /// Checks whether a message may be written as part of the transaction.
     ///
     /// # Errors
-    /// [`HasEnded`]: behind the marker it would count although it came too late.
+    /// [`HasEnded`]: a message written after the marker would count as part of the transaction although it came too
+    /// late.
     pub fn admit(&self, id: TxnId) -> Result<(), HasEnded> {
         let is_over = self.ending.contains_key(&id)
             || self.is_over_everywhere(id)
@@ -86,10 +89,11 @@ impl Buffer {
         if is_over { Err(HasEnded(id)) } else { Ok(()) }
     }
 
-    /// An entry is in the log, written now or read from it. To be called in the order of the log, for every entry that has a role.
+    /// Records an entry that was just written to the log or read from it. Call this in log order for every entry that
+    /// has a role.
     pub fn stored(&mut self, role: Role, position: Position) {
         match role {
-            // Written by a broker that let it in too late: it shares the fate of the others.
+            // A broker accepted this message too late. It shares the outcome of the transaction's other messages.
             Role::Message(id) if self.committed.contains(id) => {}
             Role::Message(id) if self.aborted.contains(id) => self.keep(id, position),
             Role::Message(id) => {
@@ -105,9 +109,9 @@ impl Buffer {
                     self.firsts.remove(&first);
                 }
                 match outcome {
-                    // What was seen once stays, whatever came behind it.
+                    // Messages that were visible once stay visible, whatever marker follows.
                     Outcome::Aborted if self.committed.contains(id) => {}
-                    // It has nothing to hide, and its commit may be forgotten.
+                    // There is no message to hide, and the transaction may be a commit that was already forgotten.
                     Outcome::Aborted if first.is_none() && self.is_over_everywhere(id) => {}
                     Outcome::Aborted => self.keep(id, position),
                     Outcome::Committed if self.aborted.contains(id) => {}
@@ -120,17 +124,17 @@ impl Buffer {
         }
     }
 
-    /// An aborted transaction has something at `position`.
+    /// Records that an aborted transaction has an entry at `position`.
     fn keep(&mut self, id: TxnId, position: Position) {
         if !self.aborted.insert(id) {
-            // So rare that looking through all of them does not matter.
+            // This is so rare that scanning all groups does not matter.
             for kept in &mut self.kept_for {
                 kept.ids.remove(id);
             }
         }
         let ledger = position.ledger;
         match self.kept_for.back_mut() {
-            // Snapshots of others may be in another order: later is always right.
+            // Snapshots of other brokers may be ordered differently. Keeping an id until a later ledger is always safe.
             Some(kept) if kept.ledger >= ledger => {
                 kept.last = kept.last.max(position);
                 kept.ids.insert(id);
@@ -139,7 +143,8 @@ impl Buffer {
         }
     }
 
-    /// A coordinator wants the transaction to end here. `oldest`: the oldest one that it still has, if it says so.
+    /// Handles a coordinator's request to end a transaction. `oldest` is the oldest transaction that the coordinator
+    /// still has, if it reports one.
     pub fn end(&mut self, id: TxnId, outcome: Outcome, oldest: Option<u64>) -> Ending {
         if let Some(oldest) = oldest {
             self.over_everywhere_below(id.coordinator, oldest);
@@ -161,25 +166,26 @@ impl Buffer {
         Ending::Write
     }
 
-    /// The marker is not in the log, or nobody knows: the coordinator asks again.
+    /// Records that the marker was not written, or that the outcome is unknown. The coordinator will retry.
     pub fn marker_failed(&mut self, id: TxnId) {
         self.ending.remove(&id);
     }
 
-    /// By coordinator: every transaction with a smaller sequence is over everywhere.
+    /// Returns the low-water mark of each coordinator: every transaction with a smaller sequence has ended on all
+    /// participants.
     pub fn over_below(&self) -> &BTreeMap<u64, u64> {
         &self.over_below
     }
 
-    /// The coordinator has no transaction with a smaller sequence any more.
+    /// Records that the coordinator no longer has any transaction with a smaller sequence.
     pub fn over_everywhere_below(&mut self, coordinator: u64, sequence: u64) {
         let below = self.over_below.entry(coordinator).or_default();
         self.is_tidy &= sequence <= *below;
         *below = sequence.max(*below);
     }
 
-    /// The log is read to its end, so commits that are over everywhere may be forgotten. Not before: a message that came too late
-    /// may follow, and the abort that it led to would hide what was committed.
+    /// Signals that the log has been read to its end, so commits below the low-water marks may be forgotten. That is
+    /// not safe earlier: a late message may follow, and the abort that it caused would hide the committed messages.
     pub fn caught_up(&mut self) {
         if std::mem::replace(&mut self.is_tidy, true) {
             return;
@@ -193,7 +199,8 @@ impl Buffer {
         self.over_below.get(&id.coordinator).is_some_and(|below| id.sequence < *below)
     }
 
-    /// One that is open here and that its coordinator has no more, so that nobody will end it: it is to be aborted.
+    /// Returns a transaction that is open here but that its coordinator no longer has. Nothing will end it, so it must
+    /// be aborted.
     pub fn forsaken(&self) -> Option<TxnId> {
         self.over_below.iter().find_map(|(coordinator, below)| {
             let mut open = self.open.range(TxnId::new(*coordinator, 0)..TxnId::new(*coordinator, *below));
@@ -201,22 +208,23 @@ impl Buffer {
         })
     }
 
-    /// Readers stop before this message: the first of the oldest open transaction. `None`: they may read everything.
+    /// Returns the position before which readers must stop: the first message of the oldest open transaction. `None`
+    /// means that everything is readable.
     pub fn first_open(&self) -> Option<Position> {
         self.firsts.first_key_value().map(|(position, _)| *position)
     }
 
-    /// Whether nobody may ever see the transaction's messages.
+    /// Returns whether the transaction was aborted, so that its messages must never be delivered.
     pub fn is_aborted(&self, id: TxnId) -> bool {
         self.aborted.contains(id)
     }
 
-    /// Whether it has messages here and no end: nobody may see them yet.
+    /// Returns whether the transaction has messages here and has not ended, so that they must not be delivered yet.
     pub fn is_open(&self, id: TxnId) -> bool {
         self.open.contains_key(&id)
     }
 
-    /// Everything before the ledger is gone from the log.
+    /// Records that all ledgers before `first_ledger` have been deleted from the log.
     pub fn trimmed(&mut self, first_ledger: i64) {
         while let Some(gone) = self.kept_for.pop_front_if(|kept| kept.ledger < first_ledger) {
             for id in gone.ids.iter() {
@@ -225,27 +233,28 @@ impl Buffer {
         }
     }
 
+    /// Returns the open transactions, each with the position of its first message.
     pub fn open(&self) -> impl Iterator<Item = (TxnId, Position)> {
         self.open.iter().map(|(id, first)| (*id, *first))
     }
 
-    /// One that is to read the log from further back.
+    /// Returns an empty buffer with the same low-water marks, for replaying the log from an earlier position.
     pub fn to_read_again(&self) -> Buffer {
         Buffer { over_below: self.over_below.clone(), ..Buffer::default() }
     }
 
-    /// Takes the place of one that has read up to the same entry, with what that knows and the log does not say.
+    /// Replaces `former`, which has read up to the same entry, and inherits the state that is not in the log.
     pub fn take_over(&mut self, former: Buffer) {
         (self.ending, self.over_below, self.is_tidy) = (former.ending, former.over_below, false);
     }
 
-    /// For a snapshot: the aborted ones, each with a place in the log up to which it may matter.
+    /// Returns the aborted transactions for a snapshot, each with the log position up to which it may matter.
     pub fn aborted(&self) -> impl ExactSizeIterator<Item = (TxnId, Position)> {
         let all = self.kept_for.iter().flat_map(|kept| kept.ids.iter().map(|id| (id, kept.last)));
         Counted { left: self.aborted.len(), all }
     }
 
-    /// What a snapshot says. The log behind its read limit is to be read next.
+    /// Restores a buffer from a snapshot. The log after the snapshot's read limit must be replayed next.
     pub fn restore(aborted: impl IntoIterator<Item = (TxnId, Position)>) -> Buffer {
         let mut buffer = Buffer::default();
         for (id, position) in aborted {
@@ -254,7 +263,7 @@ impl Buffer {
         buffer
     }
 
-    /// An estimate of what it takes.
+    /// Estimates the memory use in bytes.
     pub fn bytes(&self) -> usize {
         let of_open = 2 * size_of::<(TxnId, Position)>() * 2;
         let kept: usize = self.kept_for.iter().map(|kept| size_of::<KeptFor>() + kept.ids.bytes()).sum();
@@ -262,7 +271,7 @@ impl Buffer {
     }
 }
 
-/// An iterator whose length is known from elsewhere.
+/// An iterator whose exact length is known in advance.
 struct Counted<I> {
     left: usize,
     all: I,

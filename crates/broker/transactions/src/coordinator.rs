@@ -1,4 +1,4 @@
-//! Who decides how transactions end.
+//! The transaction coordinator, which decides the outcome of transactions.
 
 #[cfg(test)]
 mod tests;
@@ -10,59 +10,61 @@ use pulsar_proto::transaction::{Outcome, TxnId};
 
 use crate::Position;
 
-/// Where the ranges of [`Counters::durations`] end.
+/// The upper bounds of the buckets of [`Counters::durations`].
 pub const DURATIONS_MS: [u64; 13] =
     [10, 20, 50, 100, 500, 1000, 5000, 15_000, 30_000, 60_000, 300_000, 1_500_000, 3_000_000];
 
-/// So long after a participant could not be told it is told again.
+/// Delay before a failed notification of a participant is retried.
 const RETRY_MS: u64 = 1000;
 
-/// What the transactions of a coordinator may take in memory. Ending them takes no more.
+/// Memory limit for the transactions of one coordinator. Ending a transaction needs no additional memory.
 const MAX_BYTES: usize = 64 << 20;
 
-/// Estimates of what each takes besides its names.
+/// Estimated memory of a transaction and (below) of a participant, excluding their names.
 const TRANSACTION_BYTES: usize = 1024;
 const PARTICIPANT_BYTES: usize = 128;
 
-/// Keeps the transactions of one coordinator, from the first request to the last participant that knows the end.
+/// Tracks the transactions of one coordinator, from the first request until the last participant has applied the
+/// outcome.
 ///
-/// | from \ by | a record is durable | it joins a participant | its end is asked for | its time is over | all participants know |
+/// | state \ event | a record is durable | a participant joins | its end is requested | it times out | all participants have applied the outcome |
 /// |---|---|---|---|---|---|
-/// | beginning | open; the client hears its id | not found | not found | | |
-/// | open | | a record is written; then the client hears of it | deciding; a record is written | deciding to abort | |
-/// | deciding | telling: participants are told | refused | waits, or is refused if it is the other end | | |
-/// | telling | | refused | the same | | over; a record is written, and the client hears of the end |
-/// | over | forgotten, with all its records | refused | not found | | |
+/// | beginning | open; the client gets its id | not found | not found | | |
+/// | open | | a record is written, then the client is answered | deciding; a record is written | deciding to abort | |
+/// | deciding | notifying: participants are notified | refused | waits, or is refused for the opposite outcome | | |
+/// | notifying | | refused | as for deciding | | ended; a record is written, and the client is answered |
+/// | ended | forgotten, with all its records | refused | not found | | |
 ///
-/// An empty field changes nothing. A participant that cannot be told is told again. When a record cannot be written nobody knows
-/// what is durable: the coordinator is of no use any more, and the next one reads the log.
+/// An empty cell means no change. A failed notification is retried. When a record cannot be written, it is unknown what
+/// is durable: this coordinator becomes unusable, and the next one recovers from the log.
 ///
-/// Invariants: no participant hears of an end that is not durable, and none of two; an id is told once, whatever crashes; a client
-/// hears of an end when every participant has made it durable.
+/// Invariants: a participant is only notified of an outcome that is durable, and never of two different ones; an id is
+/// issued only once, across crashes; a client learns of an end only when every participant has made it durable.
 #[derive(Debug)]
 pub struct Coordinator {
     id: u64,
-    /// `None`: as many as there may be.
+    /// Limit on active transactions. `None` means no limit on their number.
     max_active: Option<usize>,
-    /// Of the next transaction.
+    /// The sequence of the next transaction.
     next: u64,
-    /// By sequence. The oldest one tells participants what they may forget.
+    /// The transactions by sequence. The oldest one is the low-water mark, below which participants may forget
+    /// transactions.
     transactions: BTreeMap<u64, Transaction>,
-    /// Of these, how many wait for nothing but their last record.
+    /// Number of transactions that only wait for their final record.
     over: usize,
-    /// The sum of theirs.
+    /// Estimated memory of all transactions.
     bytes: usize,
-    /// When open ones are over, in Unix milliseconds.
+    /// The timeouts of open transactions, as Unix milliseconds and sequence.
     deadlines: BTreeSet<(u64, u64)>,
-    /// When participants are told again.
+    /// The times at which notifications are retried, as Unix milliseconds and sequence.
     retries: BTreeSet<(u64, u64)>,
-    /// On the way to the log, in order.
+    /// The records that are being written, in order.
     writing: VecDeque<Writing>,
     is_lost: bool,
     pub counters: Counters,
 }
 
-/// Since the coordinator was made.
+/// Statistics since the coordinator was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     pub created: u64,
@@ -70,7 +72,7 @@ pub struct Counters {
     pub aborted: u64,
     pub timed_out: u64,
     pub records: u64,
-    /// Transactions by how long they took: up to each of [`DURATIONS_MS`], and longer.
+    /// Histogram of transaction durations: one bucket up to each of [`DURATIONS_MS`], and one for longer ones.
     pub durations: [u64; DURATIONS_MS.len() + 1],
 }
 
@@ -80,12 +82,12 @@ struct Transaction {
     opened_ms: u64,
     ttl_ms: u64,
     participants: BTreeSet<Participant>,
-    /// What it counts against [`MAX_BYTES`].
+    /// The memory that this transaction counts against [`MAX_BYTES`].
     bytes: usize,
     state: State,
-    /// Not needed any more when it is over.
+    /// The positions of its log records, which are released when it has ended.
     records: Vec<Position>,
-    /// They asked for its end.
+    /// The requests that wait for the transaction to end.
     waiting: Vec<RequestId>,
 }
 
@@ -96,31 +98,32 @@ enum State {
     Deciding(Outcome),
     Telling {
         outcome: Outcome,
-        /// Who does not know yet, and whether he is being told.
+        /// The participants that have not applied the outcome yet, each with whether a notification is in flight.
         left: BTreeMap<Participant, bool>,
     },
     Over(Outcome),
 }
 
-/// Who has something of a transaction.
+/// A topic or subscription that takes part in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Participant {
     Topic(Arc<str>),
     Subscription { topic: Arc<str>, name: Arc<str> },
 }
 
-/// Whoever asks gives it, and hears it again with the answer.
+/// An id that the requester chooses, and that is returned with the answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// On whose behalf something is asked.
+/// The principal on whose behalf a request is made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// Somebody who may do everything, or nobody is told apart.
+    /// A superuser, or any client if clients are not told apart by role.
     Anybody,
     Role(Arc<str>),
 }
 
+/// A client's request to begin a transaction, add participants to it, or end it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     Begin { ttl_ms: u64, owner: Option<Arc<str>> },
@@ -128,17 +131,18 @@ pub enum Request {
     End { id: TxnId, caller: Caller, outcome: Outcome },
 }
 
+/// An input of the [`Coordinator`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     Asked {
         request: RequestId,
         what: Request,
     },
-    /// The oldest record on its way is durable, and lies there.
+    /// The oldest pending record is durable at this position.
     Written(Position),
-    /// The log takes no more, or nobody knows what it took.
+    /// The log accepts no more writes, or the outcome of a write is unknown.
     LogLost,
-    /// A participant was told, or could not be.
+    /// The result of notifying a participant.
     Told {
         id: TxnId,
         participant: Participant,
@@ -147,11 +151,14 @@ pub enum Event {
     TimePasses,
 }
 
+/// An action that the [`Coordinator`] asks its driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// To be written in this order; each is answered by [`Event::Written`] or [`Event::LogLost`].
+    /// Write this record, in the order of the effects. Each write is answered by [`Event::Written`] or
+    /// [`Event::LogLost`].
     Write(Record),
-    /// To be answered by [`Event::Told`]. `oldest`: every transaction with a smaller sequence is over everywhere.
+    /// Notify a participant of the outcome, and answer with [`Event::Notified`]. Every transaction with a sequence
+    /// below `oldest` has ended on all participants.
     Tell {
         id: TxnId,
         participant: Participant,
@@ -162,17 +169,18 @@ pub enum Effect {
         request: RequestId,
         result: Result<TxnId, Refusal>,
     },
-    /// These records are not needed any more.
+    /// These records are no longer needed.
     Forget(Vec<Position>),
 }
 
+/// The reason why the coordinator refuses a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("coordinator {coordinator} has {limit} active transactions already")]
     TooMany { coordinator: u64, limit: usize },
     #[error("the open transactions of coordinator {coordinator} take {} MiB, which is all that they may: end some", MAX_BYTES >> 20)]
     Full { coordinator: u64 },
-    /// Also of somebody else.
+    /// The transaction does not exist, or belongs to another owner.
     #[error("The transaction with this txdID `{id}`not found ")]
     NotFound { id: TxnId },
     #[error("Expect Txn `{id}` to be in {expected} status but it is in {is} status")]
@@ -181,7 +189,7 @@ pub enum Refusal {
     NotReady { coordinator: u64 },
 }
 
-/// What the log says of a transaction.
+/// The status of a transaction, as recorded in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
     Open,
@@ -203,16 +211,17 @@ impl std::fmt::Display for Status {
     }
 }
 
-/// What has to be known after a crash.
+/// A record of the coordinator's log: the state that must survive a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub id: TxnId,
     pub written_ms: u64,
-    /// The newest sequence that was given out.
+    /// The newest sequence that was issued.
     pub newest: u64,
     pub what: Step,
 }
 
+/// The change to a transaction that a [`Record`] describes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     Begin {
@@ -221,7 +230,7 @@ pub enum Step {
         owner: Option<Arc<str>>,
     },
     JoinTopics(Vec<Arc<str>>),
-    /// Topic and name.
+    /// Pairs of topic and subscription name.
     JoinSubscriptions(Vec<(Arc<str>, Arc<str>)>),
     Move {
         from: Status,
@@ -235,17 +244,17 @@ struct Writing {
     what: Written,
 }
 
-/// What happens when a record is durable.
+/// The action to take when a record is durable.
 #[derive(Debug)]
 enum Written {
     Begin(RequestId),
-    /// The last record of a request has it.
+    /// If a request needs two records, only the last one carries the request id.
     Join(Vec<Participant>, Option<RequestId>),
     Decide,
     End,
 }
 
-/// Of an open transaction, or one that ends.
+/// A view of a transaction that is open or ending.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Active<'a> {
     pub id: TxnId,
@@ -257,8 +266,8 @@ pub struct Active<'a> {
 }
 
 impl Coordinator {
-    /// Its log is empty, or follows record by record with [`Self::replay`]. `newest`: the newest sequence that is known to have been
-    /// given out, whatever is left of the log.
+    /// Creates a coordinator. If its log is not empty, feed the records to [`Self::replay`] next. `newest` is the
+    /// newest sequence known to have been issued, whatever is left of the log.
     pub fn new(id: u64, max_active: Option<usize>, newest: Option<u64>) -> Coordinator {
         Coordinator {
             id,
@@ -275,7 +284,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes in a record from the log. Returns those that are not needed any more.
+    /// Applies a record from the log. Returns the positions of records that are no longer needed.
     pub fn replay(&mut self, record: Record, at: Position) -> Vec<Position> {
         let sequence = record.id.sequence;
         self.next = self.next.max(record.newest.saturating_add(1)).max(sequence.saturating_add(1));
@@ -305,13 +314,14 @@ impl Coordinator {
             | (Step::Move { to: Status::Aborted, .. }, State::Deciding(Outcome::Aborted)) => {
                 return self.transactions.remove(&sequence).map_or_else(Vec::new, |over| over.records);
             }
-            // The original writes a record before it looks whether it is allowed, and passes over it here.
+            // Pulsar writes a record before it checks whether the change is allowed, and skips such a record on replay.
             _ => {}
         }
         Vec::new()
     }
 
-    /// Records that can take the place of all that were replayed, at the end of the log. Behind those, any first few of them change nothing.
+    /// Returns records that can replace all replayed ones when appended to the log. Any prefix of them changes nothing
+    /// when it is replayed after the old records.
     pub fn restate(&self) -> Vec<Record> {
         let mut records = Vec::new();
         for (sequence, Transaction { owner, opened_ms, ttl_ms, participants, state, .. }) in &self.transactions {
@@ -325,7 +335,7 @@ impl Coordinator {
                 State::Deciding(outcome) => Some(Step::Move { from: Status::Open, to: deciding(*outcome) }),
                 State::Beginning | State::Telling { .. } | State::Over(_) => unreachable!("no replay leads there"),
             };
-            // The last record of a log tells the newest id.
+            // The last record of a log provides the newest id.
             let record = |what| Record {
                 id: TxnId::new(self.id, *sequence),
                 written_ms: *opened_ms,
@@ -337,7 +347,8 @@ impl Coordinator {
         records
     }
 
-    /// The log is read. What was decided is told again: nobody knows who heard it.
+    /// Finishes recovery. Decided outcomes are sent to all participants again, because it is unknown which ones
+    /// received them.
     pub fn recovered(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         let mut decided = Vec::new();
         for (sequence, transaction) in &mut self.transactions {
@@ -351,7 +362,7 @@ impl Coordinator {
         decided.into_iter().for_each(|sequence| self.tell_all(sequence, now_ms, out));
     }
 
-    /// `now_ms`: Unix time.
+    /// Handles an event at the Unix time `now_ms`.
     pub fn on_event(&mut self, now_ms: u64, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::Asked { request, .. } if self.is_lost => {
@@ -387,7 +398,7 @@ impl Coordinator {
         }
     }
 
-    /// When [`Event::TimePasses`] has something to do.
+    /// Returns the next time at which [`Event::TimePasses`] has work to do.
     pub fn next_time_ms(&self) -> Option<u64> {
         let (deadline, retry) = (self.deadlines.first(), self.retries.first());
         deadline.into_iter().chain(retry).map(|(due, _)| *due).min()
@@ -427,7 +438,7 @@ impl Coordinator {
         if !matches!(transaction.state, State::Open) {
             return Err(Refusal::WrongStatus { id, expected: Status::Open, is: transaction.status() });
         }
-        // A request that was lost on its way back comes again.
+        // A client repeats its request if the response was lost.
         participants.retain(|participant| !transaction.participants.contains(participant));
         if participants.is_empty() {
             return Ok(Some(id));
@@ -465,7 +476,7 @@ impl Coordinator {
     ) -> Result<Option<TxnId>, Refusal> {
         let transaction = self.find(id, caller)?;
         match &transaction.state {
-            // Who has heard of the end finds it gone, however fast he asks again.
+            // A client that has learned of the end finds the transaction gone, however soon it asks again.
             State::Beginning | State::Over(_) => return Err(Refusal::NotFound { id }),
             State::Open => {
                 transaction.waiting.push(request);
@@ -489,7 +500,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The transaction, if the caller may know of it.
+    /// Returns the transaction, if the caller is allowed to see it.
     fn find(&mut self, id: TxnId, caller: &Caller) -> Result<&mut Transaction, Refusal> {
         let is_own = id.coordinator == self.id;
         let found = self.transactions.get_mut(&id.sequence).filter(|_| is_own);
@@ -502,7 +513,7 @@ impl Coordinator {
             .ok_or(Refusal::NotFound { id })
     }
 
-    /// An open transaction ends.
+    /// Starts ending an open transaction by writing the decision.
     fn decide(&mut self, sequence: u64, outcome: Outcome, now_ms: u64, out: &mut Vec<Effect>) {
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
         transaction.state = State::Deciding(outcome);
@@ -530,7 +541,7 @@ impl Coordinator {
                 self.counters.created += 1;
                 out.push(Effect::Answer { request, result: Ok(id) });
             }
-            // An end that was asked for meanwhile is behind it in the log, and will be told to these, too.
+            // An end that was requested in the meantime comes later in the log, so these participants are notified too.
             Written::Join(participants, request) => {
                 transaction.participants.extend(participants);
                 out.extend(request.map(|request| Effect::Answer { request, result: Ok(id) }));
@@ -545,7 +556,7 @@ impl Coordinator {
         }
     }
 
-    /// The end is durable: everybody hears of it.
+    /// Notifies all participants, once the decision is durable.
     fn tell_all(&mut self, sequence: u64, now_ms: u64, out: &mut Vec<Effect>) {
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
         let State::Deciding(outcome) = transaction.state else { return };
@@ -587,7 +598,8 @@ impl Coordinator {
         let outcome = *outcome;
         transaction.state = State::Over(outcome);
         self.over += 1;
-        // The decision is durable, and so is what follows from it: the last record only spares the next coordinator to tell it again.
+        // The decision and its effects are durable. The final record only saves the next coordinator from notifying
+        // again.
         let id = TxnId::new(self.id, sequence);
         out.extend(transaction.waiting.drain(..).map(|request| Effect::Answer { request, result: Ok(id) }));
         let (counter, to) = match outcome {
@@ -612,7 +624,7 @@ impl Coordinator {
         out.extend(of_records.chain(of_ends).map(|request| Effect::Answer { request, result: Err(refusal) }));
     }
 
-    /// Those that are not over, oldest first.
+    /// Returns all tracked transactions, oldest first. This includes ended ones whose final record is not durable yet.
     pub fn active(&self) -> impl Iterator<Item = Active<'_>> {
         self.transactions.iter().map(|(sequence, transaction)| Active {
             id: TxnId::new(self.id, *sequence),
@@ -624,12 +636,12 @@ impl Coordinator {
         })
     }
 
-    /// Every transaction with a smaller sequence is over everywhere.
+    /// Returns the low-water mark: every transaction with a smaller sequence has ended on all participants.
     pub fn oldest(&self) -> u64 {
         self.transactions.first_key_value().map_or(self.next, |(oldest, _)| *oldest)
     }
 
-    /// The newest sequence that was given out.
+    /// Returns the newest sequence that was issued.
     pub fn newest(&self) -> Option<u64> {
         self.next.checked_sub(1)
     }

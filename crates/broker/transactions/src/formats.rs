@@ -1,4 +1,5 @@
-//! What the original keeps about transactions, byte for byte: so that topics and coordinators move between its brokers and ours.
+//! The formats in which Pulsar stores transaction state, byte for byte, so that topics and coordinators can move
+//! between Pulsar's brokers and Hulse's.
 //!
 //! - [`transaction_log`]: the managed ledger `pulsar/system/persistent/__transaction_log_<N>` of a coordinator.
 //! - [`pending_ack_log`]: the managed ledger `<topic>-<subscription>__transaction_pending_ack`.
@@ -8,24 +9,24 @@ pub mod pending_ack_log;
 pub mod snapshots;
 pub mod transaction_log;
 
-/// Why bytes are none of these.
+/// The reason why a record or snapshot cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    #[error("the entry is no record of its log: {0}")]
+    #[error("the entry is not a valid record of its log: {0}")]
     Protobuf(#[from] prost::DecodeError),
     #[error("the entry holds several records in format version {version}: only 1 is known")]
     BatchVersion { version: u16 },
     #[error("the record has no valid `{field}`")]
     NoField { field: &'static str },
-    #[error("the snapshot ends within a value, or holds more than its bytes can")]
+    #[error("the snapshot is truncated or corrupt")]
     Snapshot,
 }
 
-/// Begins an entry that holds several records; then comes the version. No single record begins like that.
+/// The first bytes of an entry that holds several records, followed by the version. No single record starts with them.
 const BATCH_MAGIC: [u8; 2] = [0x0e, 0x01];
 const BATCH_VERSION: u16 = 1;
 
-/// What lies behind the head of an entry with several records; `None`: it holds one.
+/// Returns the bytes after the header of an entry with several records, or `None` if the entry holds a single record.
 fn batch(entry: &[u8]) -> Result<Option<&[u8]>, FormatError> {
     let Some(([high, low], records)) = entry.strip_prefix(&BATCH_MAGIC).and_then(|rest| rest.split_first_chunk())
     else {

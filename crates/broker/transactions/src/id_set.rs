@@ -1,22 +1,22 @@
-//! Many ids in little memory.
+//! A compact set of transaction ids.
 
 use std::collections::BTreeMap;
 
 use pulsar_proto::TxnId;
 
-/// A set of transactions. Ids are given out in order, so they lie close together: two bytes each where they are few, a bit each
-/// where they are many.
+/// A set of transaction ids. Ids are issued in order and so lie close together: a sparse block takes two bytes per id,
+/// and a dense block one bit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdSet {
-    /// By coordinator and the upper bits of the sequence.
+    /// The blocks, keyed by coordinator and the upper bits of the sequence.
     blocks: BTreeMap<(u64, u64), Block>,
     len: usize,
 }
 
-/// The lower bits of ids that share the upper ones.
+/// The lower bits of the ids that share the same upper bits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Block {
-    /// In order.
+    /// A sorted list.
     Few(Vec<u16>),
     Many {
         bits: Box<[u64; BLOCK_WORDS]>,
@@ -26,7 +26,7 @@ enum Block {
 
 const BLOCK_BITS: u32 = 16;
 const BLOCK_WORDS: usize = 1 << (BLOCK_BITS - 6);
-/// With more ids than that the bits are smaller.
+/// With more ids than this, a bitmap is smaller than a list.
 const MAX_FEW: usize = 4096;
 
 fn split(id: TxnId) -> ((u64, u64), u16) {
@@ -58,7 +58,7 @@ impl IdSet {
         }
     }
 
-    /// False: it was there.
+    /// Adds an id. Returns false if it was already present.
     pub fn insert(&mut self, id: TxnId) -> bool {
         let (key, low) = split(id);
         let block = self.blocks.entry(key).or_insert_with(|| Block::Few(Vec::new()));
@@ -85,7 +85,7 @@ impl IdSet {
         is_new
     }
 
-    /// False: it was not there.
+    /// Removes an id. Returns false if it was not present.
     pub fn remove(&mut self, id: TxnId) -> bool {
         let (key, low) = split(id);
         let Some(block) = self.blocks.get_mut(&key) else { return false };
@@ -127,14 +127,14 @@ impl IdSet {
         }
     }
 
-    /// In order.
+    /// Iterates over the ids in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = TxnId> {
         self.blocks.iter().flat_map(|((coordinator, high), block)| {
             block.iter().map(move |low| TxnId::new(*coordinator, high << BLOCK_BITS | u64::from(low)))
         })
     }
 
-    /// An estimate of what it takes, with the map's own share.
+    /// Estimates the memory use in bytes, including the overhead of the map.
     pub fn bytes(&self) -> usize {
         let of_block = |block: &Block| match block {
             Block::Few(ids) => ids.capacity() * size_of::<u16>(),
@@ -196,7 +196,7 @@ mod tests {
 
     use super::*;
 
-    /// Close together, around the borders of blocks, and anywhere.
+    /// Generates ids that are close together, near block boundaries, or arbitrary.
     fn id() -> impl Strategy<Value = TxnId> {
         let sequence = prop_oneof![0u64..20, 65_530u64..65_545, any::<u64>()];
         (0u64..3, sequence).prop_map(|(coordinator, sequence)| TxnId::new(coordinator, sequence))
@@ -205,7 +205,7 @@ mod tests {
     #[derive(Clone, Debug)]
     enum Step {
         Insert(TxnId),
-        /// So many, one after the other: enough of them change what a block is.
+        /// Inserts this many consecutive ids. A long run changes the representation of a block.
         InsertRun(TxnId, u64),
         Remove(TxnId),
         RemoveBelow(TxnId),

@@ -1,13 +1,23 @@
-//! Transactions: messages and acknowledgements on many topics that all count, or none of them.
+//! Transactions: messages and acknowledgements on many topics that take effect together or not at all.
 //!
-//! Lives here: the three who take part, each a core that performs nothing, and the bytes that the original keeps about them.
-//! - [`Coordinator`] decides how a transaction ends, and tells everybody who has something of it.
-//! - [`Buffer`] of a topic: which messages may be read, and which never.
-//! - [`PendingAcks`] of a subscription: what is acknowledged as soon as a transaction is committed.
+//! This crate contains the three state machines of a transaction, which perform no I/O, and the formats in which Pulsar
+//! stores their state ([`formats`]). Read these first:
+//! - [`Coordinator`] decides the outcome of a transaction and notifies all its participants.
+//! - [`Buffer`] tracks, for one topic, which messages may be read and which are aborted.
+//! - [`PendingAcks`] tracks, for one subscription, the acknowledgements that take effect on commit.
 //!
-//! Must never know: topics, connections, clocks, where its records are stored. What must be durable before it is told is said by
-//! each type's table of transitions.
-//! Tests: beside the cores; all of them together, with crashes and lost commands, in `sim`.
+//! The crate must not depend on topics, connections, clocks or the storage of its records. Coordinators are driven by
+//! the `broker` crate, and the other two by `topics`.
+//!
+//! Unit tests are next to the state machines, and `tests/golden.rs` checks the formats. The `sim` crate tests all three
+//! together, with crashes and lost commands.
+//!
+//! **Invariant:** a commit on a subscription is confirmed only when its record, the subscription's cursor and the log's
+//! cursor are durable, in this order.
+//!
+//! - To change who is notified when, or what must be durable first, start with the transition table of the state
+//!   machine.
+//! - To change what is stored, start in [`formats`]. The markers are defined in `pulsar_proto::transaction`.
 
 pub mod buffer;
 pub mod coordinator;

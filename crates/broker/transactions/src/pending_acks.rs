@@ -1,4 +1,4 @@
-//! What is acknowledged on a subscription as soon as a transaction is committed.
+//! Pending acknowledgements: the acknowledgements on a subscription that take effect when their transaction commits.
 
 mod part;
 #[cfg(test)]
@@ -12,33 +12,37 @@ use crate::{IdSet, Position};
 
 pub use self::part::Part;
 
-/// Holds messages for the transactions that have acknowledged them, so that nobody else gets or acknowledges them.
+/// Holds messages for the transactions that have acknowledged them, so that no other consumer receives or acknowledges
+/// them.
 ///
-/// A transaction is, for this subscription:
+/// The states of a transaction on this subscription:
 ///
-/// | from \ by | it acknowledges | its end is asked for | the record of its end is stored | that record cannot be written | the cursor is durable |
+/// | state \ event | it acknowledges | its end is requested | its end record is stored | that record cannot be written | the cursor is durable |
 /// |---|---|---|---|---|---|
 /// | unknown | holding | done | | | |
-/// | holding | holds more | ending | applying, if it is committed, else unknown | | |
-/// | ending | refused | waits, if it is the same end | the same | holding | |
-/// | applying | refused | waits, if it is the same end | | | unknown |
+/// | holding | holds more | ending | applying if committed, else unknown | | |
+/// | ending | refused | waits, if the outcome is the same | applying if committed, else unknown | holding | |
+/// | applying | refused | waits, if the outcome is the same | | | unknown |
 ///
-/// An empty field changes nothing. One whose end was asked for acknowledges nothing any more, also when it is unknown.
+/// An empty cell means no change. Once its end has been requested, a transaction cannot acknowledge anything, even if
+/// it is unknown.
 ///
-/// Invariant: an acknowledgement is confirmed when its record is durable, an end when its record and what it changed in the cursor
-/// are. A record is needed until its transaction is unknown; whoever reads the needed ones in order comes to the same state.
+/// Invariant: an acknowledgement is confirmed when its record is durable, and an end when both its record and its
+/// changes to the cursor are. A record is needed until its transaction is unknown, and replaying the needed records in
+/// order leads to the same state.
 #[derive(Clone, Debug, Default)]
 pub struct PendingAcks {
-    /// Who holds what of an entry: no two of them the same message.
+    /// The parts of each entry that transactions hold. No two transactions hold the same message.
     entries: BTreeMap<Position, Vec<(TxnId, Part)>>,
-    /// There can be only one.
+    /// The pending cumulative acknowledgement. There can be only one.
     cumulative: Option<Cumulative>,
     transactions: BTreeMap<TxnId, Transaction>,
-    /// First records of transactions, in the log that keeps them.
+    /// The position of each transaction's first record in the pending-ack log.
     records: BTreeSet<(Position, TxnId)>,
-    /// Those whose end was asked for, until they are over everywhere: an acknowledgement may come behind a time-out.
+    /// Transactions whose end was requested, kept until they fall below the low-water mark, because an acknowledgement
+    /// may arrive after a timeout.
     ended: IdSet,
-    /// By coordinator: every transaction with a smaller sequence is over everywhere.
+    /// The low-water mark of each coordinator: every transaction with a smaller sequence has ended on all participants.
     over_below: BTreeMap<u64, u64>,
 }
 
@@ -61,34 +65,34 @@ enum State {
     #[default]
     Holding,
     Ending(Outcome),
-    /// It is committed, and the cursor may not know yet.
+    /// The transaction is committed, but its acknowledgements may not be durable in the cursor yet.
     Applying,
 }
 
-/// What a transaction acknowledges at once.
+/// The messages that a transaction acknowledges in one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Acks {
-    /// These messages.
+    /// Exactly these messages.
     Individual(Vec<(Position, Part)>),
-    /// Everything before the entry, and this part of it.
+    /// All entries before this one, and the given part of it.
     Cumulative(Position, Part),
 }
 
-/// What has to be known after a crash.
+/// A record of the pending-ack log: the state that must survive a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     Ack { id: TxnId, acks: Acks },
     End { id: TxnId, outcome: Outcome, kind: Kind },
 }
 
-/// The two ways to acknowledge.
+/// The type of an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Individual,
     Cumulative,
 }
 
-/// Why a transaction cannot acknowledge a message.
+/// The reason why a transaction cannot acknowledge a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error("Transaction:{id} try to ack message:{position} already acked before.")]
@@ -103,20 +107,20 @@ pub enum Conflict {
     Ended { id: TxnId },
 }
 
-/// What follows from a request to end a transaction here.
+/// What the caller must do about a request to end a transaction on this subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// Write these, then call [`PendingAcks::ended`] or [`PendingAcks::end_failed`].
+    /// Write these records, then call [`PendingAcks::ended`] or [`PendingAcks::end_failed`].
     Write(Vec<Record>),
-    /// It is under way: its fate is the answer.
+    /// The same end is already in progress. Answer with its result.
     Wait,
-    /// It holds nothing here.
+    /// The transaction holds nothing on this subscription.
     Done,
-    /// It ends the other way.
+    /// The transaction is ending with the opposite outcome.
     Contradicts,
 }
 
-/// What a transaction held when it ended.
+/// The acknowledgements that a transaction held when it ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Released {
     pub individual: Vec<(Position, Part)>,
@@ -124,13 +128,14 @@ pub struct Released {
 }
 
 impl PendingAcks {
-    /// Holds what the transaction acknowledges; `acked` tells what the subscription has acknowledged of an entry.
+    /// Holds the messages that the transaction acknowledges. `acked` returns the part of an entry that the subscription
+    /// has already acknowledged.
     ///
-    /// The record is to be written, and the acknowledgement confirmed when it is durable. If that fails, nobody knows whether the
-    /// record is there: the transaction goes on holding, and can only be aborted.
+    /// The caller writes the returned record, and confirms the acknowledgement when it is durable. If the write fails,
+    /// it is unknown whether the record exists: the transaction keeps holding the messages, and can only be aborted.
     ///
     /// # Errors
-    /// Somebody else has acknowledged one of the messages. Nothing has changed.
+    /// One of the messages is already acknowledged or held, or the transaction has ended. The state is unchanged.
     pub fn acknowledge(
         &mut self,
         id: TxnId,
@@ -166,7 +171,7 @@ impl PendingAcks {
                 {
                     return Err(Conflict::Behind { id, position: *position, through: held.through });
                 }
-                // What another holds would be gone although that one is aborted.
+                // Messages that another transaction holds would be acknowledged even if that transaction aborts.
                 let wanted = Cumulative { by: id, through: *position, part: part.clone() };
                 for (at, holders) in self.entries.range(..=*position) {
                     if holders.iter().any(|(holder, held)| *holder != id && wanted.reaches(*at, held)) {
@@ -203,7 +208,7 @@ impl PendingAcks {
         }
     }
 
-    /// The record of an acknowledgement lies there in its log.
+    /// Records the position in the pending-ack log at which an acknowledgement was written.
     pub fn recorded(&mut self, id: TxnId, record: Position) {
         if let Some(transaction) = self.transactions.get_mut(&id)
             && transaction.first_record.is_none()
@@ -213,7 +218,8 @@ impl PendingAcks {
         }
     }
 
-    /// A coordinator wants the transaction to end here. `oldest`: the oldest one that it still has, if it says so.
+    /// Handles a coordinator's request to end a transaction. `oldest` is the oldest transaction that the coordinator
+    /// still has, if it reports one.
     pub fn end(&mut self, id: TxnId, outcome: Outcome, oldest: Option<u64>) -> Ending {
         if let Some(oldest) = oldest {
             self.over_everywhere_below(id.coordinator, oldest);
@@ -234,7 +240,7 @@ impl PendingAcks {
         Ending::Write(kinds.map(|kind| Record::End { id, outcome, kind }).collect())
     }
 
-    /// The coordinator has no transaction with a smaller sequence any more.
+    /// Records that the coordinator no longer has any transaction with a smaller sequence.
     pub fn over_everywhere_below(&mut self, coordinator: u64, sequence: u64) {
         let below = self.over_below.entry(coordinator).or_default();
         if sequence > *below {
@@ -243,8 +249,9 @@ impl PendingAcks {
         }
     }
 
-    /// The records of the end are durable. What was committed is to be acknowledged now, and [`Self::applied`] called when the
-    /// cursor has it; what was aborted is to be sent again.
+    /// Records that the end records are durable, and returns what the transaction held. After a commit, the caller
+    /// acknowledges those messages and calls [`Self::applied`] when the cursor is durable. After an abort, it
+    /// redelivers them.
     pub fn ended(&mut self, id: TxnId, outcome: Outcome) -> Released {
         let mut released = self.release(id, Kind::Individual);
         released.cumulative = self.release(id, Kind::Cumulative).cumulative;
@@ -259,14 +266,14 @@ impl PendingAcks {
         released
     }
 
-    /// The cursor knows of everything that the transaction acknowledged: its records are not needed any more.
+    /// Records that the cursor holds all of the transaction's acknowledgements, so its records are no longer needed.
     pub fn applied(&mut self, id: TxnId) {
         if self.transactions.get(&id).is_some_and(|transaction| transaction.state == State::Applying) {
             self.forget(id);
         }
     }
 
-    /// Nobody knows whether the end is recorded: the coordinator asks again.
+    /// Records that the outcome of writing the end records is unknown. The coordinator will retry.
     pub fn end_failed(&mut self, id: TxnId) {
         if let Some(transaction) = self.transactions.get_mut(&id)
             && let State::Ending(_) = transaction.state
@@ -305,10 +312,11 @@ impl PendingAcks {
         }
     }
 
-    /// Takes in a record that was found at `at`. What was committed is to be acknowledged, if it is not, and [`Self::applied`] called
-    /// then.
+    /// Applies a record that was read at `at`. For a commit, the caller acknowledges the returned messages unless they
+    /// already are, and then calls [`Self::applied`].
     ///
-    /// Brokers of the original record acknowledgements before they look whether they conflict: what somebody holds stays his.
+    /// Pulsar's brokers record acknowledgements before they check for conflicts, so on replay the first holder of a
+    /// message keeps it.
     pub fn replay(&mut self, record: Record, at: Position) -> Released {
         match record {
             Record::Ack { id, acks } => {
@@ -321,15 +329,15 @@ impl PendingAcks {
                         _ => Acks::Cumulative(position, part),
                     },
                 };
-                // All of it may be somebody else's.
+                // Other transactions may hold all of these messages.
                 if !matches!(&acks, Acks::Individual(all) if all.is_empty()) {
                     self.hold(id, &acks);
                     self.recorded(id, at);
                 }
                 Released::default()
             }
-            // The cursor may have heard of it before the crash or not: the records are needed until it has. The first one counts
-            // for both kinds, because the second may never have been written.
+            // The commit may or may not have reached the cursor before the crash, so the records are needed until it
+            // has. The first end record counts for both kinds, because the second may never have been written.
             Record::End { id, outcome: Outcome::Committed, .. } => self.ended(id, Outcome::Committed),
             Record::End { id, outcome: Outcome::Aborted, kind } => {
                 self.release(id, kind);
@@ -343,12 +351,12 @@ impl PendingAcks {
         }
     }
 
-    /// Of the log of records, everything before this one may go. `None`: all of it.
+    /// Returns the first record that is still needed. Earlier ones may be deleted, and all of them if this is `None`.
     pub fn first_needed_record(&self) -> Option<Position> {
         self.records.first().map(|(record, _)| *record)
     }
 
-    /// What of an entry nobody may get now.
+    /// Returns the part of an entry that transactions hold, which must not be delivered now.
     pub fn held(&self, position: Position) -> Option<Part> {
         let (first, others) = self.entries.get(&position)?.split_first()?;
         let mut held = first.1.clone();
@@ -356,7 +364,8 @@ impl PendingAcks {
         Some(held)
     }
 
-    /// One that holds something and that its coordinator has no more, so that nobody will end it: it is to be aborted.
+    /// Returns a transaction that holds messages but that its coordinator no longer has. Nothing will end it, so it
+    /// must be aborted.
     pub fn forsaken(&self) -> Option<TxnId> {
         self.over_below.iter().find_map(|(coordinator, below)| {
             let mut all = self.transactions.range(TxnId::new(*coordinator, 0)..TxnId::new(*coordinator, *below));
@@ -368,34 +377,35 @@ impl PendingAcks {
         self.over_below.get(&id.coordinator).is_some_and(|below| id.sequence < *below)
     }
 
-    /// Who holds everything before an entry, and which part of that.
+    /// Returns the pending cumulative acknowledgement: its transaction, its last entry, and the part of that entry.
     pub fn cumulative(&self) -> Option<(TxnId, Position, &Part)> {
         self.cumulative.as_ref().map(|held| (held.by, held.through, &held.part))
     }
 
-    /// By coordinator: every transaction with a smaller sequence is over everywhere.
+    /// Returns the low-water mark of each coordinator: every transaction with a smaller sequence has ended on all
+    /// participants.
     pub fn over_below(&self) -> &BTreeMap<u64, u64> {
         &self.over_below
     }
 
-    /// Whether its records are needed.
+    /// Returns whether the transaction is tracked, which means that its records are still needed.
     pub fn knows(&self, id: TxnId) -> bool {
         self.transactions.contains_key(&id)
     }
 
-    /// How many transactions it knows.
+    /// Returns the number of tracked transactions.
     pub fn len(&self) -> usize {
         self.transactions.len()
     }
 
-    /// No transaction holds anything.
+    /// Returns true if no transaction is tracked.
     pub fn is_empty(&self) -> bool {
         self.transactions.is_empty()
     }
 }
 
 impl Acks {
-    /// An estimate of what it takes to hold them.
+    /// Estimates the memory needed to hold these acknowledgements, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             Acks::Individual(all) => all.iter().map(|(_, part)| part.bytes()).sum(),

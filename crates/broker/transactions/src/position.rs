@@ -1,8 +1,9 @@
-//! Where an entry lies.
+//! The position of an entry in a log.
 
 use std::fmt;
 
-/// An entry of a log that this room does not know: its ledger, then its place there. The same two numbers as everywhere else.
+/// The ledger id and entry id of an entry. These are the same two numbers as in the managed ledger, on which this crate
+/// does not depend.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
     pub ledger: i64,

@@ -1,4 +1,4 @@
-//! Bytes written by the classes of the original, version 4.0.1.
+//! Golden bytes written by the classes of Pulsar 4.0.1.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 use std::sync::Arc;
@@ -64,7 +64,7 @@ fn the_log_of_a_coordinator() {
 
 #[test]
 fn the_log_of_pending_acknowledgements() {
-    // The third message of ten.
+    // Acknowledge the third of ten messages.
     let part = Part::acknowledged(10, &[0x3fb]).unwrap();
     let acks = Acks::Individual(vec![(Position::new(5, 6), part), (Position::new(5, 7), Part::Whole)]);
     let individual = pending_acks::Record::Ack { id: ID, acks };

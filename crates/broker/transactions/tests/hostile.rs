@@ -1,4 +1,4 @@
-//! Bytes of strangers: no reader panics, and what is read can be written again.
+//! Untrusted input: no decoder panics, and what is decoded can be encoded again.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 use proptest::prelude::*;
@@ -11,7 +11,7 @@ use transactions::{Position, TxnId};
 #[path = "../fuzz/fuzz_targets/read_everything.rs"]
 mod read_everything;
 
-/// One of each kind, as [`read_everything::read_everything`] takes it.
+/// Returns a valid input of the given kind for [`read_everything::read_everything`].
 fn valid(kind: u8) -> Vec<u8> {
     let id = TxnId::new(1, 2);
     let mut bytes = match kind {
@@ -55,10 +55,10 @@ fn a_snapshot_that_ends_early_is_refused() {
     }
 }
 
-/// Few bytes that stand for much.
+/// Short inputs that claim to contain a large amount of data.
 #[test]
 fn records_cannot_be_larger_than_their_bytes_allow() {
-    // Billions of aborted transactions, in one block and in one that gives its size, too.
+    // Billions of aborted transactions, in a plain block and in a block that also gives its size.
     assert_eq!(read_snapshot(&[2, 0xfe, 0xff, 0xff, 0xff, 0xff, 0x0f]), Err(FormatError::Snapshot));
     assert_eq!(read_snapshot(&[2, 0xff, 0xff, 0xff, 0xff, 0xff, 0x0f, 0]), Err(FormatError::Snapshot));
     assert_eq!(transaction_log::read(&[0x0e, 1, 0, 2]), Err(FormatError::BatchVersion { version: 2 }));

@@ -1,6 +1,6 @@
-//! Messages of transactions: all of them are seen when it is committed, and none otherwise.
+//! Transactional messages: all of them become visible on commit, and none otherwise.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,7 +25,8 @@ fn id(sequence: u64) -> TxnId {
     TxnId::new(0, sequence)
 }
 
-/// `a`: a message; `1a`: the same in transaction 1; `+1`, `-1`: markers that commit and abort it, as another broker left them.
+/// Builds an entry from its notation. `a` is a plain message, `1a` the same in transaction 1, and `+1` and `-1` are its
+/// commit and abort markers, as another broker would have written them.
 fn entry(text: &str) -> Publish {
     let sequence = |text: &str| text.parse().map(id).unwrap();
     if let Some(committed) = text.strip_prefix('+') {
@@ -74,7 +75,7 @@ async fn end(broker: &Broker, sequence: u64, outcome: Outcome, oldest: Option<u6
     ended.map_err(|error| error.kind)
 }
 
-/// What lies in the log, and what a consumer gets before the `.` that is written behind it.
+/// Each case gives the log's contents, and what a consumer receives before the `.` that is written after them.
 #[tokio::test]
 async fn committed_messages_are_seen_and_aborted_ones_are_not() {
     for (log, seen) in [
@@ -98,7 +99,7 @@ async fn committed_messages_are_seen_and_aborted_ones_are_not() {
         assert_eq!(client.messages(count).await, expected, "{log}");
         drop(first);
 
-        // The same for somebody who comes when all is there, and after a restart, when nothing is known.
+        // A consumer that arrives later sees the same, even after a restart has cleared the transaction buffer.
         broker.shutdown().await;
         let broker = world.start().await;
         let mut late = Client::new(&broker);
@@ -119,7 +120,7 @@ async fn readers_wait_for_the_end_of_what_is_open() {
     write(&mut writer, &producer, "a 1b 2c d").await;
     assert_eq!(client.messages(1).await, "a");
     let last = consumer.last_message_id().await.unwrap().position;
-    assert_eq!(last.entry.0, 0, "nobody can read further");
+    assert_eq!(last.entry.0, 0, "no reader can get past the open transaction");
 
     end(&broker, 2, Outcome::Committed, Some(1)).await.unwrap();
     write(&mut writer, &producer, "e").await;
@@ -127,7 +128,7 @@ async fn readers_wait_for_the_end_of_what_is_open() {
     assert_eq!(client.messages(3).await, "c d e");
     assert_eq!(consumer.last_message_id().await.unwrap().position.entry.0, 5, "markers are no messages");
 
-    // Late and repeated commands, and what contradicts them.
+    // Late, repeated and contradictory commands.
     end(&broker, 1, Outcome::Aborted, Some(1)).await.unwrap();
     assert_eq!(end(&broker, 1, Outcome::Committed, None).await, Err(BrokerErrorKind::NotAllowed));
     producer.send(entry("1x"));
@@ -142,7 +143,7 @@ async fn who_reads_far_back_holds_nobody_else_up() {
     let broker = world.start().await;
     let (mut writer, name) = (Client::new(&broker), topic(TOPIC));
     writer.subscribe(TOPIC, "late", SubscriptionType::Exclusive).await.unwrap();
-    // So long ago that the topic has no note of it; each in a ledger of its own.
+    // Write a transaction that the topic has no record of, with each entry in its own ledger.
     let mut last = None;
     for text in ["1a", "+1", "b"] {
         let mut writer = Client::new(&broker);
@@ -265,7 +266,8 @@ async fn the_last_message_is_found_behind_any_number_of_aborted_ones() {
     broker.shutdown().await;
 }
 
-/// Messages of transactions all have one key. What is written, and what a reader finds after the next compaction.
+/// All transactional messages have the same key. Each case gives what is written, and what a reader finds after the
+/// next compaction.
 #[tokio::test]
 async fn compaction_keeps_the_newest_that_is_committed() {
     let world = World::new();
@@ -295,7 +297,7 @@ async fn compaction_keeps_the_newest_that_is_committed() {
     broker.shutdown().await;
 }
 
-/// A broker that has coordinators.
+/// Starts a broker with transactions enabled and coordinator 0 running.
 async fn coordinating(world: &World) -> Broker {
     let broker = world.start_with(with_coordinators()).await;
     broker.connect_coordinator(0).await.unwrap();
@@ -377,7 +379,7 @@ async fn a_coordinator_goes_on_after_a_restart() {
     let mut client = Client::new(&broker);
     let _consumer = consumer(&mut client, "s").await;
     assert_eq!(client.messages(1).await, "a");
-    // All of its log may go now, and its ids still do not begin anew.
+    // The whole log may be deleted now, and the ids must still not start again from zero.
     finish(&broker, next, Outcome::Aborted).await.unwrap();
     broker.shutdown().await;
     let broker = coordinating(&world).await;
@@ -393,7 +395,7 @@ async fn transactions_end_after_a_restart_although_no_client_comes_back() {
     let mut writer = Client::new(&broker);
     writer.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = writer.produce_to(TOPIC).await.unwrap();
-    // The topic has not joined, so it is not even told of the time-out.
+    // The topic has not joined the transaction, so it is not even notified of the timeout.
     broker.ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 500, owner: None }).await.unwrap();
     write(&mut writer, &producer, "0a b").await;
     broker.shutdown().await;
@@ -416,7 +418,8 @@ async fn the_last_record_of_a_transaction_is_written_although_no_other_follows()
     broker.shutdown().await;
 }
 
-/// As the original leaves it with `transactionLogBatchedWriteEnabled`: 0 is open, and 1 is over but shares an entry with it.
+/// Leaves a log as Pulsar writes it with `transactionLogBatchedWriteEnabled`: transaction 0 is open, and 1 has ended
+/// but shares an entry with it.
 async fn leave_batched_log(world: &World, broker: Broker) {
     let begin = || Step::Begin { opened_ms: 0, ttl_ms: u64::MAX, owner: None };
     let join = || Step::JoinTopics(vec![TOPIC.into()]);
@@ -427,7 +430,7 @@ async fn leave_batched_log(world: &World, broker: Broker) {
         what,
     });
     let payload = Bytes::from(transaction_log::write_several(&records));
-    // A log takes no clients, so it is written under another name.
+    // A transaction log accepts no clients, so it is written under another name.
     let mut client = Client::new(&broker);
     let cursor = client.subscribe(OTHER, transaction_log::CURSOR, SubscriptionType::Exclusive).await.unwrap();
     let producer = client.produce_to(OTHER).await.unwrap();

@@ -1,5 +1,5 @@
-//! Brokers that share a metadata store and bookies: who serves what.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Bundle ownership among brokers that share a metadata store and bookies.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use broker::door::{Broker, Outgoing, PartitionedTopicMetadata, TopicsMode};
 use broker::{BrokerConfig, BrokerErrorKind, Listener};
@@ -9,7 +9,7 @@ use crate::world::{Client, World, send, topic};
 
 const TOPIC: &str = "persistent://public/default/t";
 
-/// How clients reach the broker that ask for it by this name.
+/// Returns the advertised listener `outside` of the broker with this name.
 fn outside(name: &str) -> Listener {
     Listener { broker_service_url: Some(format!("pulsar://{name}.example.com:6650")), ..Listener::default() }
 }
@@ -45,7 +45,7 @@ async fn a_topic_is_served_by_whom_it_was_asked_of_first() {
     assert_eq!(refused.kind, BrokerErrorKind::ServiceNotReady);
     assert_eq!(refused.elsewhere.map(|there| there.url.clone()).as_deref(), Some("http://one:8080"));
 
-    // Partitions come into being where their bundles are, and all of them are known at once.
+    // Each partition is created by the owner of its bundle, but all of them are listed immediately.
     let base = topic("persistent://public/default/parts");
     let metadata = PartitionedTopicMetadata { partitions: 8, ..Default::default() };
     two.create_partitioned_topic(&base, metadata).await.unwrap();

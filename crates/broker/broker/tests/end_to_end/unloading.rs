@@ -1,5 +1,5 @@
-//! Bundles that are given back, and topics that are closed with their clients.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! Unloading: bundles are released, and topics are closed together with their clients.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use broker::BrokerErrorKind;
 use broker::door::{Outgoing, SubscriptionType};
@@ -68,7 +68,7 @@ async fn only_the_topics_of_the_bundle_are_closed() {
     for _ in 0..inside {
         assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     }
-    // All others go on.
+    // The topics of other bundles keep working.
     for (name, producer) in names.iter().zip(&producers).filter(|(name, _)| !lower(name)) {
         assert_eq!(send(&mut client, producer, "a").await.len(), 1, "{name}");
     }
@@ -90,7 +90,8 @@ async fn clients_that_come_while_a_bundle_is_unloaded_wait_for_what_follows() {
         send(&mut one, &producer, "a").await;
         let (unloaded, again) = tokio::join!(broker.unload_namespace(&namespace), two.produce_to(TOPIC));
         unloaded.unwrap();
-        // Before or after, or told to look again; never left behind in a topic that is closed.
+        // The producer attaches before or after the unload, or is told to look up again. It is never left in a closed
+        // topic.
         match again {
             Ok(producer) => {
                 producer.send(crate::world::publish(0, b"b", None));
@@ -115,7 +116,7 @@ async fn producers_of_a_lost_topic_go_although_a_bookie_owes_answers() {
     *world.bookie.unanswered.lock() = Some(Vec::new());
     producer.send(publish(1, b"b", None));
     world.lose_session();
-    // Else they would wait for as long as the bookie may take, while the next owner is ready for them.
+    // Otherwise producers would wait for as long as the bookie takes, although the next owner is ready for them.
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     world.bookie.answer();
     world.regain_session();
@@ -147,7 +148,7 @@ async fn acknowledgements_are_answered_although_the_topic_closes() {
                     "consumer closed".to_owned()
                 }
                 Outgoing::AckResponse { request_id, error, .. } => {
-                    // It is not waited for: the other one is.
+                    // Acknowledgement 3 is answered without waiting for the bookie; acknowledgement 2 waits for it.
                     world.bookie.answer();
                     format!("{request_id} {}", if error.is_none() { "stored" } else { "not stored" })
                 }

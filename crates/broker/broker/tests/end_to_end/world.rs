@@ -1,5 +1,5 @@
-//! A broker with its storage in memory, and a client that speaks to its door.
-#![allow(clippy::unwrap_used, reason = "a test may")]
+//! The test environment: a broker with in-memory storage, and a client that calls its API.
+#![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,12 +22,12 @@ use rand::rngs::StdRng;
 
 use crate::bookie::MemoryBookie;
 
-/// What survives a broker.
+/// The storage that outlives a broker: the metadata store and a bookie.
 pub(crate) struct World {
     pub(crate) store: MemoryStore,
     pub(crate) bookie: Arc<MemoryBookie>,
     pub(crate) ledger_config: ManagedLedgerConfig,
-    /// Of the broker started last.
+    /// The metadata session of the broker that was started last.
     session: Mutex<Option<Arc<MemoryStore>>>,
 }
 
@@ -53,7 +53,7 @@ impl World {
         self.start_with(BrokerConfig {
             shards: Some(2),
             ack_at_batch_index_level: true,
-            // Nobody answers for a connection without a socket.
+            // A connection without a socket never answers a liveness check.
             connection_liveness_check_timeout: Duration::ZERO,
             ..BrokerConfig::default()
         })
@@ -85,7 +85,7 @@ pub(crate) fn topic(name: &str) -> TopicName {
     TopicName::parse(name).unwrap()
 }
 
-/// A connection without a socket.
+/// A client connection without a socket.
 pub(crate) struct Client {
     pub(crate) broker: Broker,
     pub(crate) outbox: Arc<Outbox>,
@@ -169,12 +169,12 @@ impl Client {
         }
     }
 
-    /// The next thing that the broker sends, within a deadline.
+    /// Returns the next item that the broker sends, within a deadline.
     pub(crate) async fn next(&mut self) -> Outgoing {
         self.next_but(|_| false).await
     }
 
-    /// The next thing that is not one of those that may arrive in between; they stay where they are.
+    /// Returns the next item for which `may_be_between` is false. The skipped items stay queued.
     async fn next_but(&mut self, may_be_between: impl Fn(&Outgoing) -> bool) -> Outgoing {
         let deadline = Duration::from_secs(10);
         let mut looked_at = 0;
@@ -194,7 +194,7 @@ impl Client {
         }
     }
 
-    /// The next receipt. A message of an earlier send may come before it.
+    /// Returns the next receipt, skipping messages of earlier sends.
     pub(crate) async fn receipt(&mut self) -> (u64, Position) {
         match self.next_but(|item| matches!(item, Outgoing::Message(_))).await {
             Outgoing::Receipt { sequence_id, position, .. } => (sequence_id, position),
@@ -202,7 +202,7 @@ impl Client {
         }
     }
 
-    /// The next message. A receipt of a later send may come before it.
+    /// Returns the next message, skipping receipts of later sends.
     pub(crate) async fn message(&mut self) -> OutgoingMessage {
         match self.next_but(|item| matches!(item, Outgoing::Receipt { .. })).await {
             Outgoing::Message(message) => message,
@@ -210,7 +210,7 @@ impl Client {
         }
     }
 
-    /// The next `count` messages, as `payload` or `payload+redeliveries`.
+    /// Returns the next `count` messages, as `payload` or `payload+redeliveries`.
     pub(crate) async fn messages(&mut self, count: usize) -> String {
         let mut seen = Vec::new();
         for _ in 0..count {

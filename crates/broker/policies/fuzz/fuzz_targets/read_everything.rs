@@ -1,10 +1,10 @@
-//! Every reader of the crate, fed with one input. Used by the fuzzer and by `tests/hostile.rs`.
+//! Feeds one input to the crate's decoders. Used by the fuzzer and by `tests/hostile.rs`.
 
 use policies::avro::Schema;
 use policies::events::{TopicPoliciesTable, schema};
 use policies::{Defaults, Policies, TopicPolicies};
 
-/// The first byte says what the others are read as.
+/// The first byte selects the format as which the rest is decoded.
 pub(crate) fn read_everything(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else { return };
     match kind % 4 {
@@ -13,7 +13,7 @@ pub(crate) fn read_everything(input: &[u8]) {
             drop(table.apply("persistent://t/n/x", Some(bytes), schema()));
         }
         1 => drop(Schema::parse(bytes)),
-        // A schema that its writer chose, and a value for it.
+        // The input is an arbitrary schema, followed by a value for it.
         2 => {
             let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
             let (text, value) = bytes.split_at(end);

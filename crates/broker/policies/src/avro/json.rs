@@ -1,5 +1,7 @@
-//! Values in Avro's own JSON form, made binary. There the value of a union names its branch and a record has all its fields, so
-//! nothing has to be tried: the work follows the length of the text, also for a stranger's schema.
+//! Converts values from Avro's JSON encoding to its binary encoding.
+//!
+//! In the JSON encoding a union value names its branch and a record has all its fields, so no branch has to be tried.
+//! The work is proportional to the length of the text, even with an untrusted schema.
 
 use std::collections::HashSet;
 
@@ -7,22 +9,24 @@ use serde_json::Value;
 
 use super::{AvroError, Kind, Named, Schema, write_bytes, write_long, wrong};
 
-/// Branches of a union and symbols of an enum, which are searched one by one.
+/// Maximum number of union branches and enum symbols, which are searched linearly.
 const MAX_CHOICES: usize = 1024;
 
-/// A schema for such values.
+/// A schema for converting values from Avro's JSON encoding.
 pub struct AvroJson(Schema);
 
 impl AvroJson {
+    /// Parses a schema from its JSON text.
+    ///
     /// # Errors
-    /// It is no schema, or one with which writing would be too much work.
+    /// The text is not a valid schema, or encoding with it would be too expensive.
     pub fn parse(schema: &[u8]) -> Result<Self, AvroError> {
         let schema = Schema::parse(schema)?;
         for named in &schema.named {
             let mut seen = HashSet::new();
             match named {
                 Named::Enum(symbols) if symbols.len() > MAX_CHOICES => return wrong("an enum has too many symbols"),
-                // One value would be written twice, at each level.
+                // With duplicate field names, one value would be written twice at each nesting level.
                 Named::Record(fields) if !fields.iter().all(|field| seen.insert(&field.name)) => {
                     return wrong("a record has a field twice");
                 }
@@ -32,10 +36,12 @@ impl AvroJson {
         Ok(Self(schema))
     }
 
+    /// Converts a JSON-encoded value to binary.
+    ///
     /// # Errors
-    /// The text is no JSON, or the schema does not allow the value.
+    /// The text is not valid JSON, or the value does not match the schema.
     pub fn encode(&self, text: &str) -> Result<Vec<u8>, AvroError> {
-        let value = serde_json::from_str(text).map_err(|error| AvroError(format!("it is no JSON: {error}")))?;
+        let value = serde_json::from_str(text).map_err(|error| AvroError(format!("the value is not valid JSON: {error}")))?;
         let mut bytes = Vec::new();
         self.write(&self.0.root, &value, &mut bytes)?;
         Ok(bytes)
@@ -83,14 +89,15 @@ impl AvroJson {
                 }
                 (named, _) => self.0.write_named(named, value, to)?,
             },
-            // What has no values inside is the same in both forms.
+            // Values without nested values are the same in both encodings.
             _ => self.0.write(kind, value, to)?,
         }
         Ok(())
     }
 }
 
-/// `named`: the place of the type that has this name.
+/// Returns whether a union branch has this name. `named` is the index of the named type with that name, if there is
+/// one.
 fn is_called(kind: &Kind, name: &str, named: Option<&usize>) -> bool {
     match kind {
         Kind::Named(index) => named == Some(index),

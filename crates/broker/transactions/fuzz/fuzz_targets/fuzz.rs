@@ -1,4 +1,5 @@
-//! `cargo +nightly fuzz run fuzz` in `crates/broker/transactions`: nothing panics, whatever the bytes.
+//! Fuzz target that checks that no input causes a panic. Run `cargo +nightly fuzz run fuzz` in
+//! `crates/broker/transactions`.
 #![no_main]
 
 mod read_everything;

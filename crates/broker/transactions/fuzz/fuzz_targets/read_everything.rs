@@ -1,4 +1,5 @@
-//! Every reader of the crate, fed with one input, and the cores with what it says. Used by the fuzzer and by `tests/hostile.rs`.
+//! Feeds one input to the crate's decoders, and the result to the state machines. Used by the fuzzer and by
+//! `tests/hostile.rs`.
 
 use transactions::formats::snapshots::{
     read_index, read_segment, read_snapshot, write_index, write_segment, write_snapshot,
@@ -6,7 +7,7 @@ use transactions::formats::snapshots::{
 use transactions::formats::{pending_ack_log, transaction_log};
 use transactions::{Buffer, Coordinator, PendingAcks, Position};
 
-/// The first byte says what the others are read as.
+/// The first byte selects the format as which the rest is decoded.
 pub(crate) fn read_everything(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else { return };
     match kind % 5 {

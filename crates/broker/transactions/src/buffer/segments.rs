@@ -1,52 +1,52 @@
-//! Snapshots in parts: the aborted transactions of a topic with so many that one record cannot hold them.
+//! Segmented snapshots, for a topic with more aborted transactions than one record can hold.
 
 use pulsar_proto::TxnId;
 
 use crate::Position;
 
-/// Some aborted transactions that are written once, and deleted when the log has nothing of them any more.
+/// A group of aborted transactions that is written once, and deleted when the log no longer holds any of their entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// Names the record; never used twice for a topic.
+    /// Identifies the segment's record. It is never reused within a topic.
     pub sequence: u64,
-    /// The marker of the last of them.
+    /// The position of the last transaction's abort marker.
     pub last_marker: Position,
     pub aborted: Vec<TxnId>,
 }
 
-/// A segment that is written.
+/// The index entry of a segment that has been written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed {
     pub sequence: u64,
     pub last_marker: Position,
-    /// Where its record lies.
+    /// The position of the segment's record.
     pub record: Position,
 }
 
-/// Which aborted transactions are in which segment. The rest is written with the index, each time anew.
+/// Tracks which aborted transactions are in which segment. The remainder is rewritten with every index.
 ///
-/// | event | what follows |
+/// | event | consequence |
 /// |---|---|
-/// | a transaction is aborted | it is among the rest; a full rest becomes a segment, to be written |
+/// | a transaction is aborted | it joins the remainder; a full remainder becomes a segment to be written |
 /// | the segment is written | the index lists it, and has to be written |
-/// | the segment cannot be written | its transactions are in no record: [`Segments::unwritten`] is to be written again |
-/// | the log is trimmed | segments without any entry left leave the index; when that is written they are deleted |
+/// | the segment cannot be written | its transactions are in no record: [`Segments::unwritten`] must be written again |
+/// | the log is trimmed | segments with no entry left are removed from the index, and deleted once that is written |
 ///
-/// Invariant: an index names only segments that are written, and none is deleted that an index names. Until a segment is written
-/// the index holds its transactions with the rest.
+/// Invariant: an index lists only segments that are written, and no segment is deleted while an index lists it. Until a
+/// segment is written, the index holds its transactions together with the remainder.
 #[derive(Clone, Debug)]
 pub struct Segments {
     capacity: usize,
     next_sequence: u64,
-    /// Oldest first.
+    /// The written segments, oldest first.
     listed: Vec<Listed>,
-    /// On its way, oldest first.
+    /// The segments that are being written, oldest first.
     unwritten: Vec<Segment>,
     rest: Vec<TxnId>,
 }
 
 impl Segments {
-    /// `capacity`: transactions in a segment, at least 1.
+    /// Creates an empty set of segments. `capacity` is the number of transactions per segment, at least 1.
     pub fn new(capacity: usize) -> Segments {
         Segments {
             capacity: capacity.max(1),
@@ -57,13 +57,13 @@ impl Segments {
         }
     }
 
-    /// What an index says.
+    /// Restores the state from the contents of an index.
     pub fn restore(capacity: usize, listed: Vec<Listed>, rest: Vec<TxnId>) -> Segments {
         let next_sequence = listed.iter().map(|one| one.sequence + 1).max().unwrap_or(0);
         Segments { next_sequence, listed, rest, ..Segments::new(capacity) }
     }
 
-    /// To be called once for each. A segment that is full now is to be written.
+    /// Records an aborted transaction; call this once for each. Returns a segment to write if one has just become full.
     pub fn aborted(&mut self, id: TxnId, marker: Position) -> Option<&Segment> {
         self.rest.push(id);
         if self.rest.len() < self.capacity {
@@ -75,7 +75,7 @@ impl Segments {
         self.unwritten.last()
     }
 
-    /// The record of a segment lies at `record`. The index is to be written.
+    /// Records that a segment was written at `record`. The index must be written next.
     pub fn written(&mut self, sequence: u64, record: Position) {
         let Some(at) = self.unwritten.iter().position(|segment| segment.sequence == sequence) else { return };
         let segment = self.unwritten.remove(at);
@@ -84,18 +84,19 @@ impl Segments {
         self.listed.insert(place, listed);
     }
 
-    /// Full segments that no index names yet.
+    /// Returns the full segments that no index lists yet.
     pub fn unwritten(&self) -> &[Segment] {
         &self.unwritten
     }
 
-    /// Everything before the ledger is gone from the log. These segments are to be deleted, once an index without them is written.
+    /// Records that all ledgers before `first_ledger` have been deleted. Returns the segments to delete once an index
+    /// without them is written.
     pub fn trimmed(&mut self, first_ledger: i64) -> Vec<Listed> {
         let is_gone = |listed: &mut Listed| listed.last_marker.ledger < first_ledger;
         self.listed.extract_if(.., is_gone).collect()
     }
 
-    /// For the index: the segments, and what is in none of them.
+    /// Returns the contents of the index: the written segments, and the transactions that are in none of them.
     pub fn index(&self) -> (&[Listed], impl Iterator<Item = TxnId>) {
         let unwritten = self.unwritten.iter().flat_map(|segment| &segment.aborted);
         (&self.listed, unwritten.chain(&self.rest).copied())

@@ -1,3 +1,5 @@
+//! Tests of the transaction buffer and its segments, including a model test with crashes.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
@@ -8,7 +10,8 @@ fn id(sequence: u64) -> TxnId {
     TxnId::new(0, sequence)
 }
 
-/// `m1`: a message of transaction 1; `c1`, `a1`: markers that commit and abort it. Ten entries are a ledger.
+/// Replays a log. `m1` is a message of transaction 1, and `c1` and `a1` are its commit and abort markers. A ledger has
+/// ten entries.
 fn read(log: &str) -> Buffer {
     let mut buffer = Buffer::default();
     for (at, entry) in log.split_whitespace().enumerate() {
@@ -45,7 +48,7 @@ fn readers_stop_before_what_is_open_and_never_see_what_is_aborted() {
     check("m1 m2 c2 c1", None, &[]);
     check("m1 m2 a1 c2", None, &[1]);
     check("c1 a2", None, &[2]);
-    // What brokers of the original may have let in behind a marker.
+    // Pulsar's brokers may have accepted messages after a marker.
     check("m1 c1 m1", None, &[]);
     check("m1 a1 m1", None, &[1]);
     check("m1 c1 m1 a1", None, &[]);
@@ -56,7 +59,8 @@ fn readers_stop_before_what_is_open_and_never_see_what_is_aborted() {
 fn ends_are_written_once_and_never_turned_round() {
     use Ending::{Contradicts, Done, Wait, Write};
     use Outcome::{Aborted, Committed};
-    // What is in the log, an end that is on its way, and what follows from two requests for transaction 1.
+    // Each row has the log, an end that is in progress, and the results of a commit and of an abort request for
+    // transaction 1.
     for (log, under_way, on_commit, on_abort) in [
         ("", None, Write, Write),
         ("m1", None, Write, Write),
@@ -90,7 +94,7 @@ fn what_its_coordinator_has_no_more_is_to_be_aborted() {
     assert_eq!(buffer.forsaken(), Some(id(1)));
     assert_eq!(buffer.end(id(1), Outcome::Aborted, None), Ending::Write);
     assert_eq!(buffer.forsaken(), None, "it is under way");
-    assert_eq!(buffer.admit(id(2)), Err(HasEnded(id(2))), "whoever it is, it is over");
+    assert_eq!(buffer.admit(id(2)), Err(HasEnded(id(2))), "any transaction below the low-water mark has ended");
     assert_eq!(buffer.end(id(2), Outcome::Committed, Some(1)), Ending::Done, "a late command");
     assert_eq!(buffer.admit(TxnId::new(1, 2)), Ok(()), "another coordinator's");
 }
@@ -121,24 +125,24 @@ fn a_million_aborted_transactions_fit_into_16_mib() {
 #[derive(Clone, Debug)]
 enum Step {
     Publish(u64),
-    /// Even ones are committed, odd ones aborted. The command may come early, late and more than once.
+    /// Ends a transaction: even ones commit, and odd ones abort. The command may come early, late and more than once.
     End(u64),
-    /// So many entries on their way become durable.
+    /// This many pending entries become durable.
     Confirm(usize),
     Snapshot,
-    /// So many entries on their way become durable, and nobody hears of it.
+    /// This many pending entries become durable, and the broker crashes before it learns of that.
     Crash(usize),
 }
 
-/// A topic whose owner crashes, and all that is true about it.
+/// A model of a topic whose owner crashes, with the true state of its log.
 #[derive(Default)]
 struct Topic {
     buffer: Buffer,
     log: Vec<Role>,
     under_way: Vec<Role>,
-    /// The snapshot, and how much of the log it covers.
+    /// The snapshot, and the number of log entries that it covers.
     snapshot: (Vec<(TxnId, Position)>, usize),
-    /// The client has asked for its end.
+    /// The transactions whose end the client has requested.
     ended: BTreeSet<u64>,
 }
 
@@ -150,7 +154,7 @@ impl Topic {
     fn step(&mut self, step: &Step) {
         match step {
             Step::Publish(sequence) => {
-                // A client sends nothing after it has committed; it may do so while its coordinator aborts.
+                // A client sends nothing after it has committed, but it may send while its coordinator aborts.
                 let is_over = self.ended.contains(sequence) && outcome(*sequence) == Outcome::Committed;
                 if !is_over && self.buffer.admit(id(*sequence)).is_ok() {
                     self.under_way.push(Role::Message(id(*sequence)));
@@ -194,7 +198,7 @@ impl Topic {
         self.log[from..].iter().enumerate().map(|(at, role)| (*role, place(from + at))).collect()
     }
 
-    /// What the whole log says, read by somebody who has all the time and memory of the world.
+    /// Compares the buffer with the result of reading the whole log.
     fn check(&self) {
         let mut ends: BTreeMap<TxnId, Outcome> = BTreeMap::new();
         for role in &self.log {
@@ -224,7 +228,7 @@ proptest! {
             topic.step(step);
             topic.check();
         }
-        // Whatever was forgotten or lost: when its coordinator has nothing left, nobody waits.
+        // Whatever was forgotten or lost, no reader stays blocked once the coordinator has no transactions left.
         topic.end(100, Some(100));
         topic.step(&Step::Confirm(usize::MAX));
         while let Some(forsaken) = topic.buffer.forsaken() {
@@ -265,7 +269,7 @@ fn the_abort_of_a_late_message_hides_nothing_that_was_committed() {
         Role::Message(id),
         Role::Marker(id, Outcome::Aborted),
     ];
-    // The last marker may still be on its way when the rest has been read.
+    // The last marker may still be in flight when the rest has been read.
     for read in [3, 4] {
         let mut buffer = Buffer::default();
         for (entry, role) in (0..).zip(log) {

@@ -1,8 +1,10 @@
+//! Tests of the transaction coordinator, written as sequences of events with their expected effects.
+
 use super::*;
 
 const COORDINATOR: u64 = 3;
 
-/// Plays events on a coordinator with two transactions at most, and shows what follows from each.
+/// Feeds events to a coordinator that allows two active transactions, and renders the effects of each.
 struct Desk {
     coordinator: Coordinator,
     now_ms: u64,
@@ -55,7 +57,7 @@ impl Desk {
     }
 }
 
-/// `t`: a topic; `t/s`: a subscription.
+/// Parses a participant: `t` is a topic, and `t/s` a subscription.
 fn participant(name: &str) -> Participant {
     match name.split_once('/') {
         None => Participant::Topic(name.into()),
@@ -97,7 +99,7 @@ fn refused(refusal: Refusal) -> String {
     }
 }
 
-/// Events, and what follows from each.
+/// Checks a sequence of events against the expected effects of each.
 fn check(story: &[(&str, &str)]) {
     let mut desk = Desk::new();
     for (step, (event, expected)) in story.iter().enumerate() {
@@ -159,13 +161,13 @@ fn open_ones_end_with_their_time_and_no_others() {
         ("begin", "#3 more than 2"),
         ("join 0 t", "write 0 +t"),
         ("commit 1", "write 1 COMMITTING"),
-        // One is on its way into the transaction: it is in the log first, and hears of the end.
+        // A participant is joining the transaction. Its record comes first in the log, so it is notified of the abort.
         ("wait 60000", "write 0 ABORTING"),
         ("durable", "#4 ok 0"),
         ("durable", "#5 ok 1, write 1 COMMITTED"),
         ("durable", "tell t 0 Aborted (oldest 0)"),
         ("commit 0", "#6 is ABORTING"),
-        // Who has heard of an end may begin the next.
+        // A client that has learned of an end may begin the next transaction.
         ("begin", "write 2 NEW"),
         ("begin", "#8 more than 2"),
         ("durable", "forget 3 records"),
@@ -200,7 +202,7 @@ fn with_its_log_it_loses_its_say() {
     ]);
 }
 
-/// What the log holds when the coordinator crashes, and what the next one does.
+/// Each case gives the log at the time of a crash, and what the next coordinator does.
 #[test]
 fn the_next_one_goes_on_where_the_log_ends() {
     let begin = |id| (id, Step::Begin { opened_ms: 0, ttl_ms: 60_000, owner: None });
@@ -214,7 +216,7 @@ fn the_next_one_goes_on_where_the_log_ends() {
         (vec![begin(4), join(4), to(4, Open, Aborting)], "tell t 4 Aborted (oldest 4)"),
         (vec![begin(4), to(4, Open, Aborting)], "write 4 ABORTED"),
         (vec![begin(4), join(4), to(4, Open, Committing), to(4, Committing, Committed)], ""),
-        // Brokers of the original write before they look: what was not allowed did not happen.
+        // Pulsar's brokers write a record before they validate it, so an invalid transition is ignored.
         (vec![begin(4), join(4), to(4, Open, Aborting), to(4, Open, Committing)], "tell t 4 Aborted (oldest 4)"),
         (vec![join(4), to(4, Aborting, Aborted)], ""),
     ] {
@@ -231,7 +233,7 @@ fn the_next_one_goes_on_where_the_log_ends() {
     }
 }
 
-/// The answer where every record is written at once, and every participant knows.
+/// Returns the answer to a request when every record is written at once and every notification succeeds.
 fn answered(coordinator: &mut Coordinator, what: Request) -> Result<TxnId, Refusal> {
     let (mut effects, mut answer) = (Vec::new(), None);
     coordinator.on_event(0, Event::Asked { request: RequestId(0), what }, &mut effects);

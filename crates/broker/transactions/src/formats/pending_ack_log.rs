@@ -1,4 +1,4 @@
-//! The log of what transactions have acknowledged on a subscription.
+//! The pending-ack log, which records the acknowledgements that transactions have made on a subscription.
 
 use prost::Message;
 use pulsar_proto::proto::command_ack::AckType;
@@ -8,12 +8,12 @@ use super::{FormatError, batch, write_batch};
 use crate::Position;
 use crate::pending_acks::{Acks, Kind, Part, Record};
 
-/// The cursor that says which records are needed.
+/// The name of the cursor that tracks which records are still needed.
 pub const CURSOR: &str = "__pending_ack_state";
-/// Ends the name of the log, which begins with those of topic and subscription, joined by `-`.
+/// The suffix of the log's name, which starts with the topic and subscription names joined by `-`.
 pub const NAME_SUFFIX: &str = "__transaction_pending_ack";
 
-/// `PendingAckMetadataEntry`.
+/// Pulsar's `PendingAckMetadataEntry`.
 #[derive(Clone, PartialEq, Message)]
 struct Entry {
     #[prost(enumeration = "Operation", optional, tag = "1")]
@@ -28,22 +28,22 @@ struct Entry {
     acks: Vec<Ack>,
 }
 
-/// `PendingAckMetadata`.
+/// Pulsar's `PendingAckMetadata`.
 #[derive(Clone, PartialEq, Message)]
 struct Ack {
     #[prost(uint64, required, tag = "1")]
     ledger_id: u64,
     #[prost(uint64, required, tag = "2")]
     entry_id: u64,
-    /// What is left of a batch; empty: nothing, or it is none.
+    /// The messages of a batch that remain unacknowledged. Empty if none remain or the entry is not a batch.
     #[prost(int64, repeated, packed = "false", tag = "3")]
     ack_set: Vec<i64>,
-    /// The original gives it for individual acknowledgements, and 0 for what is no batch.
+    /// Pulsar sets this for individual acknowledgements, with 0 for an entry that is not a batch.
     #[prost(int32, optional, tag = "4")]
     batch_size: Option<i32>,
 }
 
-/// `BatchedPendingAckMetadataEntry`.
+/// Pulsar's `BatchedPendingAckMetadataEntry`.
 #[derive(Clone, PartialEq, Message)]
 struct Batch {
     #[prost(message, repeated, tag = "1")]
@@ -58,20 +58,20 @@ enum Operation {
     Abort = 3,
 }
 
-/// An entry with one record.
+/// Encodes an entry with one record.
 pub fn write(record: &Record) -> Vec<u8> {
     Entry::from(record).encode_to_vec()
 }
 
-/// An entry with several, as the original writes them with `transactionPendingAckBatchedWriteEnabled`.
+/// Encodes an entry with several records, as Pulsar writes them with `transactionPendingAckBatchedWriteEnabled`.
 pub fn write_several(records: &[Record]) -> Vec<u8> {
     write_batch(&Batch { entries: records.iter().map(Entry::from).collect() })
 }
 
-/// The records of an entry.
+/// Decodes the records of an entry.
 ///
 /// # Errors
-/// It is no entry of such a log, or of a later version.
+/// The entry is not from a pending-ack log, or has a later format version.
 pub fn read(entry: &[u8]) -> Result<Vec<Record>, FormatError> {
     match batch(entry)? {
         Some(records) => Batch::decode(records)?.entries.into_iter().map(Record::try_from).collect(),
@@ -123,7 +123,7 @@ impl Ack {
         Position::new(self.ledger_id as i64, self.entry_id as i64)
     }
 
-    /// `None`: nothing of it is acknowledged.
+    /// Returns the acknowledged part of the entry, or `None` if no message of it is acknowledged.
     fn part(&self) -> Option<Part> {
         if self.ack_set.is_empty() {
             return Some(Part::Whole);

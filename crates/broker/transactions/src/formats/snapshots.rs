@@ -1,6 +1,7 @@
-//! Snapshots of the buffers of topics. The values are Avro, written by hand: a topic may have a million aborted transactions.
+//! Transaction buffer snapshots. The values are Avro, with a hand-written codec because a topic may have a million
+//! aborted transactions.
 //!
-//! The last message with a key counts; one without a value says that there is nothing any more.
+//! The last message with a given key is the valid one. A message without a value is a tombstone.
 
 use pulsar_proto::TxnId;
 
@@ -8,43 +9,47 @@ use super::FormatError;
 use crate::Position;
 use crate::buffer::{Listed, Segment};
 
-/// The topic of a namespace that holds whole snapshots. Its keys are names of topics.
+/// The topic of a namespace that holds unsegmented snapshots, keyed by topic name.
 pub const SNAPSHOTS: &str = "__transaction_buffer_snapshot";
-/// The topics for snapshots in parts (`transactionBufferSegmentedSnapshotEnabled`): what is in which segment, by names of topics …
+/// The topic that holds the indexes of segmented snapshots (`transactionBufferSegmentedSnapshotEnabled`), keyed by
+/// topic name.
 pub const INDEXES: &str = "__transaction_buffer_snapshot_indexes";
-/// … and the segments, by [`segment_key`].
+/// The topic that holds the segments of segmented snapshots, keyed by [`segment_key`].
 pub const SEGMENTS: &str = "__transaction_buffer_snapshot_segments";
 
-/// The schemas of the values, to the byte as brokers of version 4.0 register them.
+/// The Avro schema of [`SNAPSHOTS`], byte for byte as Pulsar 4.0 registers it.
 pub const SNAPSHOT_SCHEMA: &str = include_str!("snapshot.avsc");
+/// The Avro schema of [`INDEXES`], byte for byte as Pulsar 4.0 registers it.
 pub const INDEX_SCHEMA: &str = include_str!("index.avsc");
+/// The Avro schema of [`SEGMENTS`], byte for byte as Pulsar 4.0 registers it.
 pub const SEGMENT_SCHEMA: &str = include_str!("segment.avsc");
 
+/// Returns the message key of a segment in [`SEGMENTS`].
 pub fn segment_key(topic: &str, sequence: u64) -> String {
     format!("multiple-{sequence}-{topic}")
 }
 
-/// All that a topic's next owner has to know of what lies before a position.
+/// The transaction state that a topic's next owner needs about the log up to a position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     pub topic: String,
-    /// Everything up to it was readable. The log is read from behind it.
+    /// All entries up to this position were readable. The log is replayed from the next one.
     pub read_limit: Position,
-    /// With their markers.
+    /// The aborted transactions, each with the position of its marker.
     pub aborted: Vec<(TxnId, Position)>,
 }
 
-/// The same where most aborted transactions are in segments.
+/// The index of a segmented snapshot: like [`Snapshot`], but most aborted transactions are in segments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Index {
     pub topic: String,
     pub read_limit: Position,
     pub segments: Vec<Listed>,
-    /// Those that are in none.
+    /// The aborted transactions that are in no segment.
     pub aborted: Vec<TxnId>,
 }
 
-/// `TransactionBufferSnapshot`.
+/// Encodes a `TransactionBufferSnapshot`.
 pub fn write_snapshot(
     topic: &str,
     read_limit: Position,
@@ -60,8 +65,10 @@ pub fn write_snapshot(
     writer.0
 }
 
+/// Decodes a `TransactionBufferSnapshot`.
+///
 /// # Errors
-/// [`FormatError::Snapshot`].
+/// [`FormatError::Snapshot`] if the value is truncated or corrupt.
 pub fn read_snapshot(value: &[u8]) -> Result<Snapshot, FormatError> {
     let mut reader = Reader(value);
     let aborted = reader.array(4, |reader| {
@@ -73,7 +80,7 @@ pub fn read_snapshot(value: &[u8]) -> Result<Snapshot, FormatError> {
     Ok(Snapshot { topic, read_limit, aborted })
 }
 
-/// `TransactionBufferSnapshotSegment`.
+/// Encodes a `TransactionBufferSnapshotSegment`.
 pub fn write_segment(topic: &str, segment: &Segment) -> Vec<u8> {
     let mut writer = Writer(Vec::with_capacity(topic.len() + 32 + 6 * segment.aborted.len()));
     writer.array(segment.aborted.iter().copied(), Writer::id);
@@ -83,10 +90,10 @@ pub fn write_segment(topic: &str, segment: &Segment) -> Vec<u8> {
     writer.0
 }
 
-/// The segment, and its topic.
+/// Decodes a segment, and returns it with the name of its topic.
 ///
 /// # Errors
-/// [`FormatError::Snapshot`].
+/// [`FormatError::Snapshot`] if the value is truncated or corrupt.
 pub fn read_segment(value: &[u8]) -> Result<(Segment, String), FormatError> {
     let mut reader = Reader(value);
     let aborted = reader.array(2, Reader::id)?;
@@ -95,7 +102,7 @@ pub fn read_segment(value: &[u8]) -> Result<(Segment, String), FormatError> {
     Ok((Segment { sequence, last_marker, aborted }, topic))
 }
 
-/// `TransactionBufferSnapshotIndexes`.
+/// Encodes a `TransactionBufferSnapshotIndexes`.
 pub fn write_index(index: &Index) -> Vec<u8> {
     let mut writer = Writer(Vec::new());
     writer.array(index.segments.iter(), |writer, listed| {
@@ -110,8 +117,11 @@ pub fn write_index(index: &Index) -> Vec<u8> {
     writer.0
 }
 
+/// Decodes a `TransactionBufferSnapshotIndexes`.
+///
 /// # Errors
-/// [`FormatError::Snapshot`]; also without a read limit, which the original always writes.
+/// [`FormatError::Snapshot`] if the value is truncated or corrupt; [`FormatError::NoField`] if it has no read limit,
+/// which Pulsar always writes.
 pub fn read_index(value: &[u8]) -> Result<Index, FormatError> {
     let mut reader = Reader(value);
     let segments = reader.array(5, |reader| {
@@ -127,14 +137,14 @@ pub fn read_index(value: &[u8]) -> Result<Index, FormatError> {
     Ok(Index { topic, read_limit, segments, aborted })
 }
 
-/// Of every optional value the branch that is no null.
+/// The index of the non-null branch in the Avro union of every optional value.
 const PRESENT: i64 = 1;
 
 struct Writer(Vec<u8>);
 
 impl Writer {
     fn long(&mut self, number: i64) {
-        // Numbers near 0 are short, whatever their sign.
+        // Zigzag encoding makes numbers near 0 short, whatever their sign.
         let mut rest = ((number << 1) ^ (number >> 63)) as u64;
         while rest >= 0x80 {
             self.0.push(rest as u8 | 0x80);
@@ -143,7 +153,7 @@ impl Writer {
         self.0.push(rest as u8);
     }
 
-    /// Fields stand in the order of the alphabet: the entry comes first.
+    /// Writes a position. The schema's fields are in alphabetical order, so the entry comes first.
     fn position(&mut self, position: Position) {
         self.long(position.entry);
         self.long(position.ledger);
@@ -214,7 +224,7 @@ impl Reader<'_> {
         String::from_utf8(text.to_vec()).map_err(|_| FormatError::Snapshot)
     }
 
-    /// `min_bytes`: an item takes at least so many.
+    /// Reads an optional array. `min_bytes` is the smallest encoded size of an item.
     fn array<T>(
         &mut self,
         min_bytes: usize,
@@ -227,7 +237,7 @@ impl Reader<'_> {
         loop {
             let count = match self.long()? {
                 0 => return Ok(items),
-                // The size of the block in bytes comes with it, for those who want to pass over it.
+                // A negative count is followed by the block's size in bytes, for readers that want to skip it.
                 count if count < 0 => {
                     self.long()?;
                     count.unsigned_abs()

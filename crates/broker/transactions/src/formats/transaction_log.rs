@@ -1,4 +1,4 @@
-//! The log of a coordinator.
+//! The format of a transaction coordinator's log.
 
 use prost::Message;
 use pulsar_proto::TxnId;
@@ -7,17 +7,17 @@ use pulsar_proto::proto::Subscription;
 use super::{FormatError, batch, write_batch};
 use crate::coordinator::{Record, Status, Step};
 
-/// The cursor that says which records are needed.
+/// The name of the cursor that tracks which records are still needed.
 pub const CURSOR: &str = "transaction.subscription";
-/// The property of the managed ledger that tells the newest sequence when no record does.
+/// The managed ledger property that provides the newest sequence when no record is left.
 pub const NEWEST_PROPERTY: &str = "max_local_txn_id";
 
-/// The name of the managed ledger.
+/// Returns the name of a coordinator's managed ledger.
 pub fn ledger_name(coordinator: u64) -> String {
     format!("pulsar/system/persistent/__transaction_log_{coordinator}")
 }
 
-/// `TransactionMetadataEntry`.
+/// Pulsar's `TransactionMetadataEntry`.
 #[derive(Clone, PartialEq, Message)]
 struct Entry {
     #[prost(enumeration = "Operation", optional, tag = "1")]
@@ -46,7 +46,7 @@ struct Entry {
     owner: Option<String>,
 }
 
-/// `BatchedTransactionMetadataEntry`.
+/// Pulsar's `BatchedTransactionMetadataEntry`.
 #[derive(Clone, PartialEq, Message)]
 struct Batch {
     #[prost(message, repeated, tag = "1")]
@@ -72,20 +72,20 @@ enum TxnStatus {
     Aborted = 4,
 }
 
-/// An entry with one record.
+/// Encodes an entry with one record.
 pub fn write(record: &Record) -> Vec<u8> {
     Entry::from(record).encode_to_vec()
 }
 
-/// An entry with several, as the original writes them with `transactionLogBatchedWriteEnabled`.
+/// Encodes an entry with several records, as Pulsar writes them with `transactionLogBatchedWriteEnabled`.
 pub fn write_several(records: &[Record]) -> Vec<u8> {
     write_batch(&Batch { entries: records.iter().map(Entry::from).collect() })
 }
 
-/// The records of an entry.
+/// Decodes the records of an entry.
 ///
 /// # Errors
-/// It is no entry of such a log, or of a later version.
+/// The entry is not from a transaction log, or has a later format version.
 pub fn read(entry: &[u8]) -> Result<Vec<Record>, FormatError> {
     match batch(entry)? {
         Some(records) => Batch::decode(records)?.entries.into_iter().map(Record::try_from).collect(),
@@ -93,8 +93,8 @@ pub fn read(entry: &[u8]) -> Result<Vec<Record>, FormatError> {
     }
 }
 
-/// Those of an entry's records that are needed. The original forgets them one by one, like the messages of a batch: `remaining` has a bit
-/// for each that is left.
+/// Returns those records of an entry that are still needed. Pulsar acknowledges them individually, like the messages of
+/// a batch: `remaining` has one bit for each record that is left.
 pub fn needed(records: Vec<Record>, remaining: &[i64]) -> impl Iterator<Item = Record> {
     let is_left = |index: usize| remaining.get(index / 64).is_some_and(|word| word >> (index % 64) & 1 == 1);
     records.into_iter().enumerate().filter_map(move |(index, record)| is_left(index).then_some(record))
@@ -165,7 +165,7 @@ impl TryFrom<Entry> for Record {
                 to: status(entry.new_status, "new_status")?,
             },
         };
-        // Of both numbers 0 is the default.
+        // Both halves of the id default to 0.
         let sequence = entry.least_bits.unwrap_or(0);
         Ok(Record {
             id: TxnId::new(entry.most_bits.unwrap_or(0), sequence),

@@ -1,24 +1,26 @@
-//! Some messages of an entry.
+//! A subset of the messages of an entry.
 
-/// Which messages of an entry are meant.
+/// The messages of an entry that an acknowledgement refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
     Whole,
-    /// Some of a batch, never all of it.
+    /// Some messages of a batch, never all of them.
     Of(Messages),
 }
 
-/// Kept as clients and cursors say it, so that it takes no more memory than they sent.
+/// A subset of a batch. It is stored in the form that clients and cursors use, so that it takes no more memory than
+/// they sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Messages {
     batch: u32,
-    /// A set bit is a message that is not meant. At least one is set, and the last word has one.
+    /// A set bit marks a message that is not in the subset. At least one bit is set, and the last word is not zero.
     others: Box<[u64]>,
 }
 
 impl Part {
-    /// From what is left of a batch of so many messages: a set bit is a message that is not acknowledged. Words that are missing have
-    /// no bits; bits beyond the batch do not count. `None`: nothing is acknowledged.
+    /// Builds the acknowledged part of a batch of `batch` messages from an ack set, in which a set bit marks an
+    /// unacknowledged message. Missing words count as zero, and bits beyond the batch are ignored. Returns `None` if
+    /// nothing is acknowledged.
     pub fn acknowledged(batch: u32, remaining: &[i64]) -> Option<Part> {
         let others = remaining.iter().enumerate().map(|(at, word)| *word as u64 & in_batch(batch, at));
         let part = Part::of(batch, others.collect());
@@ -28,8 +30,9 @@ impl Part {
         }
     }
 
-    /// The same where nobody tells the size, as clients do not in lists: the batch is the smallest one of which something is
-    /// acknowledged. That is exact for a single message, and for the beginning of a batch.
+    /// Like [`Self::acknowledged`] when the batch size is unknown, as in the lists that clients send. Assumes the
+    /// smallest batch in which something is acknowledged, which is exact for a single message and for a prefix of a
+    /// batch.
     pub fn without_size(remaining: &[i64]) -> Option<Part> {
         let bits = bits(remaining);
         Part::acknowledged(bits, remaining).or_else(|| Part::acknowledged(bits.saturating_add(1), remaining))
@@ -40,7 +43,7 @@ impl Part {
         if others.is_empty() { Part::Whole } else { Part::Of(Messages { batch, others: others.into() }) }
     }
 
-    /// The reverse of [`Self::acknowledged`]; empty for the whole entry.
+    /// Returns the ack set, as the inverse of [`Self::acknowledged`]. It is empty for the whole entry.
     pub fn remaining(&self) -> Vec<i64> {
         match self {
             Part::Whole => Vec::new(),
@@ -48,7 +51,7 @@ impl Part {
         }
     }
 
-    /// An estimate of what it takes to hold it.
+    /// Estimates the memory needed to hold this part, in bytes.
     pub(super) fn bytes(&self) -> usize {
         const ENTRY_BYTES: usize = 256;
         match self {
@@ -57,7 +60,7 @@ impl Part {
         }
     }
 
-    /// How many messages the entry has, if that is known.
+    /// Returns the number of messages in the entry, if it is known.
     pub fn batch(&self) -> Option<u32> {
         match self {
             Part::Whole => None,
@@ -65,7 +68,7 @@ impl Part {
         }
     }
 
-    /// Whether the message at that place of the batch is meant.
+    /// Returns whether the message at this batch index is included.
     pub fn contains(&self, index: u32) -> bool {
         match self {
             Part::Whole => true,
@@ -73,7 +76,7 @@ impl Part {
         }
     }
 
-    /// Whether a message is in both.
+    /// Returns whether the two parts have a message in common.
     pub fn overlaps(&self, other: &Part) -> bool {
         let (Part::Of(own), Part::Of(other)) = (self, other) else { return true };
         let words = own.others.len().max(other.others.len());
@@ -81,7 +84,7 @@ impl Part {
         is_behind || (0..words).any(|at| own.word(at) & other.word(at) != 0)
     }
 
-    /// Whether no message of the other is missing here.
+    /// Returns whether this part includes every message of `other`.
     pub fn covers(&self, other: &Part) -> bool {
         match (self, other) {
             (Part::Whole, _) => true,
@@ -105,19 +108,19 @@ impl Part {
 }
 
 impl Messages {
-    /// The messages that are meant.
+    /// Returns one word of the bit set of included messages.
     fn word(&self, at: usize) -> u64 {
         !self.others.get(at).copied().unwrap_or(0) & in_batch(self.batch, at)
     }
 }
 
-/// How many bits there are up to the last one that is set.
+/// Returns the number of bits up to and including the last set one.
 fn bits(words: &[i64]) -> u32 {
     let last = words.iter().enumerate().rev().find(|(_, word)| **word != 0);
     last.map_or(0, |(at, word)| (at as u32 + 1) * i64::BITS - word.leading_zeros())
 }
 
-/// Which bits of a word stand for messages of the batch.
+/// Returns the mask of the bits in word `at` that stand for messages of the batch.
 fn in_batch(batch: u32, at: usize) -> u64 {
     match (batch as usize).saturating_sub(at * 64) {
         bits @ 0..64 => (1 << bits) - 1,
@@ -131,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    /// `x`: acknowledged. For 100 messages the words behind the last `.` may be missing, as clients leave them out.
+    /// Builds a part from one flag per message, where true means acknowledged.
     fn part(messages: &[bool]) -> Option<Part> {
         let mut remaining = vec![0i64; messages.len().div_ceil(64)];
         for (at, _) in messages.iter().enumerate().filter(|(_, is_acked)| !**is_acked) {
@@ -143,7 +146,7 @@ mod tests {
     proptest! {
         #[test]
         fn parts_are_sets_of_messages(pairs in prop::collection::vec(any::<(bool, bool)>(), 1..200), mostly in any::<bool>()) {
-            // Full words are where mistakes hide.
+            // Favour nearly full words, where bugs tend to hide.
             let of = |flag: bool, at: usize| flag || mostly && !at.is_multiple_of(67);
             let one: Vec<bool> = pairs.iter().enumerate().map(|(at, pair)| of(pair.0, at)).collect();
             let two: Vec<bool> = pairs.iter().enumerate().map(|(at, pair)| of(pair.1, at)).collect();

@@ -1,3 +1,5 @@
+//! Tests of pending acknowledgements, including a model test with crashes.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
@@ -12,7 +14,7 @@ fn at(entry: i64) -> Position {
     Position::new(7, entry)
 }
 
-/// `5`: the whole entry 5; `5:0,2`: two messages of the four there.
+/// Parses a part: `5` is the whole entry 5, and `5:0,2` is two of its four messages.
 fn part(text: &str) -> (Position, Part) {
     let Some((entry, messages)) = text.split_once(':') else { return (at(text.parse().unwrap()), Part::Whole) };
     let acked = messages.split(',').map(|message| 1i64 << message.parse::<u32>().unwrap()).sum::<i64>();
@@ -28,7 +30,7 @@ fn cumulative(text: &str) -> Acks {
     Acks::Cumulative(position, part)
 }
 
-/// Entry 0 is acknowledged, and the first message of entry 1.
+/// A cursor that has acknowledged entry 0 and the first message of entry 1.
 fn cursor(position: Position) -> Option<Part> {
     match position.entry {
         0 => Some(Part::Whole),
@@ -115,32 +117,32 @@ fn what_its_coordinator_has_no_more_is_to_be_aborted() {
 #[derive(Clone, Debug)]
 enum Step {
     Ack(u64, u8, u8),
-    /// Even ones are committed, odd ones aborted.
+    /// Ends a transaction: even ones commit, and odd ones abort.
     End(u64),
-    /// So many records become durable.
+    /// This many records become durable.
     Write(usize),
-    /// The cursor keeps what it was told.
+    /// The cursor's state becomes durable.
     Apply,
-    /// So many records become durable, and nobody hears of it.
+    /// This many records become durable, and the broker crashes before it learns of that.
     Crash(usize),
-    /// The log forgets what is not needed.
+    /// The log drops the records that are not needed.
     Trim,
 }
 
-/// A subscription of 4 entries with 4 messages each, whose owner crashes.
+/// A model of a subscription with 4 entries of 4 messages each, whose owner crashes.
 #[derive(Default)]
 struct Subscription {
     acks: PendingAcks,
     log: BTreeMap<i64, Record>,
     next_record: i64,
     under_way: Vec<Record>,
-    /// Bits of messages that the cursor has: durably, and in memory.
+    /// The acknowledged messages of each entry as bits: `stored` is durable, and `cursor` is in memory.
     stored: [u8; 4],
     cursor: [u8; 4],
     committed: Vec<u64>,
-    /// Their clients do nothing more with them.
+    /// The transactions that their clients no longer use.
     over: BTreeSet<u64>,
-    /// Confirmed acknowledgements.
+    /// The acknowledgements that were confirmed.
     confirmed: Vec<(u64, u8, u8)>,
 }
 
@@ -245,7 +247,8 @@ impl Subscription {
 }
 
 proptest! {
-    /// Nothing is acknowledged unless its transaction is committed; whatever a committed one was told to have, it has.
+    /// Nothing is acknowledged unless its transaction commits, and every confirmed acknowledgement of a committed
+    /// transaction takes effect.
     #[test]
     fn all_of_a_transaction_is_acknowledged_or_nothing(steps in prop::collection::vec(prop_oneof![
         6 => (0u64..8, 0u8..4, 1u8..16).prop_map(|(id, entry, messages)| Step::Ack(id, entry, messages)),
