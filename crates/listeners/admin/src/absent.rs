@@ -1,5 +1,5 @@
-//! Services that this version does not have: answered as the original does while they are switched off, and read-only
-//! views of what cannot be set.
+//! Endpoints of features that are not implemented. They respond as Pulsar does when the feature is disabled, with 501,
+//! or with a read-only view of the unset state.
 
 use std::future::{Ready, ready};
 
@@ -43,10 +43,10 @@ fn everything_below(router: Routes, path: &str, status: StatusCode, reason: &'st
     router.route(path, any(Right::Open, refuse)).route(&format!("{path}/{{*rest}}"), any(Right::Open, refuse))
 }
 
-/// Below `/persistent` and `/non-persistent`: work on topics that this version cannot do.
+/// Routes below `/persistent` and `/non-persistent` for unsupported topic operations.
 pub(crate) fn of_topics() -> Routes {
     let right = Right::Topic(TopicOperation::Offload);
-    // The topic's broker may be one of the original.
+    // Redirect to the topic's owner first, because it may be a Pulsar broker that supports offloading.
     let refuse = |_: OwnTopic| missing(TIERS)();
     Routes::new().route("/{tenant}/{namespace}/{topic}/offload", get(right, offload).put(right, refuse))
 }
@@ -64,14 +64,14 @@ async fn offload(State(admin): State<Admin>, OwnTopic(topic): OwnTopic) -> Answe
     reply::json(json!({ "status": "NOT_RUN", "lastError": "", "firstUnoffloadedMessage": nothing }))
 }
 
-/// Answers 501. `what`: the feature, with its verb.
+/// Returns a handler that responds with 501. `what` names the feature and includes the verb, as in `tiered storage is`.
 pub(crate) fn missing(what: &'static str) -> impl Fn() -> Ready<Answer> + Copy + Send + Sync {
     move || ready(Err(Refusal::not_yet(what)))
 }
 
 pub(crate) const TIERS: &str = "tiered storage is";
 
-/// Below `/namespaces`.
+/// Routes below `/namespaces` for unsupported namespace operations.
 pub(crate) fn of_namespaces() -> Routes {
     let offload = Right::NamespacePolicy(PolicyName::Offload, Access::Read);
     Routes::new()
@@ -79,7 +79,7 @@ pub(crate) fn of_namespaces() -> Routes {
         .route("/{tenant}/{namespace}/scanOffloadedLedgers", get(offload, missing(TIERS)))
 }
 
-/// Below `/admin/v2`: statistics that nobody keeps.
+/// Paths below `/admin/v2` of statistics that this broker does not keep, each with the subject of its 501 message.
 const STATISTICS: [(&str, &str); 4] = [
     ("broker-stats/allocator-stats/{allocator}", "statistics of Netty's allocators are"),
     ("broker-stats/mbeans", "Java's management beans are"),

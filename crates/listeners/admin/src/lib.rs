@@ -1,8 +1,35 @@
-//! The HTTP door: admin REST, lookup, health and metrics.
+//! The broker's HTTP listener: the admin REST API, HTTP lookup, publishing over REST, health checks, metrics and the
+//! WebSocket routes.
 //!
-//! What lives here: the original's paths, status codes and JSON on top of the broker's typed door. What it must never
-//! know: how topics work, command frames, ledgers. Read first: [`serve`], then `reply` (the one place that chooses
-//! status codes). Tests: `tests/` (requests against a broker in memory, as tables) and `tests/e2e/test_admin.py` (the binary).
+//! This crate implements Pulsar's paths, status codes and JSON on top of the broker's typed API. It must not depend on
+//! topic internals, binary protocol frames or ledgers.
+//!
+//! Read first: [`serve`], then `reply` (the only place that maps broker errors to status codes) and `permission_checks`
+//! (how a route is declared).
+//!
+//! The `tests` module sends tables of requests to an in-memory broker. `tests/e2e/test_admin.py` tests the binary.
+//!
+//! # Invariants
+//!
+//! - Every route declares the permission that it requires. A request whose authorization cannot be decided is refused.
+//! - A client that disconnects neither interrupts its administrative change nor keeps it out of the audit log.
+//!
+//! # Where to make a change
+//!
+//! - To change an endpoint, start in the module of its resource, such as `topics`, `subscriptions` or `placement`.
+//!   Status codes are in `reply`, and the parsing of bodies and queries is in `request`.
+//! - To change a required permission, edit the route. Then run the tests with `WRITE_DOCS=1` to regenerate
+//!   `docs/rights.md` and `docs/endpoints.md`.
+//! - To change a namespace policy, start in `policies::table` and `policies::values`. For a topic policy, start in
+//!   `topic_policies::table`.
+//! - To change authentication, start in `authentication`. To change which requests are audited, start in `audit`.
+//! - To change requests to other brokers, start in `peer_brokers`. For redirects, start in `redirect`.
+//! - To change the V1 paths, whose names contain a cluster, start in `v1_paths`.
+//! - To change a topic metric, start in `metrics::families`. The pages that cover all topics are in `metrics` and
+//!   `broker_stats`.
+//! - To change the health check, start in `health`.
+//! - To change publishing over REST, start in `producing`.
+//! - To change WebSocket paths and their permissions, start in `websockets`.
 
 mod absent;
 mod audit;
@@ -63,50 +90,50 @@ pub use authentication::Authentication;
 pub use http_server::{Limits, Listener};
 pub use metrics::Sample;
 
-/// What the HTTP door stands on.
+/// The state of the HTTP listener, shared by all request handlers. It is cheap to clone.
 #[derive(Clone)]
 pub struct Admin {
     broker: Broker,
     inner: Arc<Inner>,
-    /// `None`: there are none.
+    /// `None` if WebSockets are disabled.
     sockets: Option<WebSockets>,
 }
 
-/// The settings of this room, typed. The names of the published keys are in each field's documentation.
+/// Settings of the HTTP listener. A field that comes from a configuration key names that key.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// Begins the clean stop of the process. `None`: it cannot be asked for.
+    /// Starts a graceful shutdown of the process. `None` if a shutdown cannot be requested over HTTP.
     pub stop: Option<fn()>,
-    /// Version of the original that clients are told.
+    /// The Pulsar version that is reported to clients.
     pub version: &'static str,
-    /// `statusFilePath`: `/status.html` answers OK only while this file exists; `None`: always.
+    /// `/status.html` responds with OK only while this file exists, or always if it is `None` (`statusFilePath`).
     pub status_file: Option<PathBuf>,
-    /// `exposeTopicLevelMetricsInPrometheus`; else there is one sum for each namespace.
+    /// Whether metrics are exposed per topic instead of summed per namespace (`exposeTopicLevelMetricsInPrometheus`).
     pub topic_metrics: bool,
-    /// `exposeConsumerLevelMetricsInPrometheus`
+    /// Whether metrics are exposed per consumer (`exposeConsumerLevelMetricsInPrometheus`).
     pub consumer_metrics: bool,
-    /// `exposeProducerLevelMetricsInPrometheus`
+    /// Whether metrics are exposed per producer (`exposeProducerLevelMetricsInPrometheus`).
     pub producer_metrics: bool,
-    /// `exposeBundlesMetricsInPrometheus`
+    /// Whether metrics are exposed per bundle (`exposeBundlesMetricsInPrometheus`).
     pub bundle_metrics: bool,
-    /// Where the cluster's metadata is.
+    /// URL of the cluster's metadata store.
     pub metadata_url: String,
-    /// Where tenants, namespaces and clusters are.
+    /// URL of the configuration metadata store, which holds tenants, namespaces and clusters.
     pub configuration_url: String,
-    /// Addresses of the bookies; empty: those that are registered.
+    /// The bookie addresses to report. If it is empty, the bookies registered in the metadata store are reported.
     pub bookies: Vec<String>,
-    /// Every published key with its value at the start, secrets hidden.
+    /// Every configuration key with its value at startup. Secret values are masked.
     pub runtime: Vec<(&'static str, String)>,
-    /// Whether the value of a key is one. `None`: none is.
+    /// Tells whether the value of a configuration key is a secret. With `None`, no value is.
     pub is_secret: Option<fn(&str) -> bool>,
-    /// `None`: everybody is let in.
+    /// `None` disables authentication.
     pub authentication: Option<Authentication>,
-    /// What this broker shows to others of its cluster.
+    /// The credentials and TLS settings that this broker uses for requests to other brokers of its cluster.
     pub between_brokers: ClientOptions,
 }
 
 impl Settings {
-    /// Whether the value of this key is never shown.
+    /// Whether the value of this key is a secret that must never be shown.
     fn hides(&self, key: &str) -> bool {
         self.is_secret.is_some_and(|is_secret| is_secret(key))
     }
@@ -114,15 +141,16 @@ impl Settings {
 
 struct Inner {
     settings: Settings,
-    /// Samples of the rooms below the broker (storage, metadata, process), gathered when asked.
+    /// Collects the metric samples of the layers below the broker: storage, metadata and the process.
     samples: Box<dyn Fn() -> Vec<Sample> + Send + Sync>,
-    /// Requests that have published to a partitioned topic.
+    /// Number of REST publish requests to partitioned topics, used to choose partitions round-robin.
     produced: AtomicU32,
-    /// A permit for each topic whose numbers a scrape holds.
+    /// Bounds the memory of concurrent scrapes, which hold one permit for each topic whose metrics they keep in memory.
     scraped: Arc<Semaphore>,
 }
 
 impl Admin {
+    /// Creates the listener's state and registers its HTTP client with the broker, for requests to other brokers.
     /// `samples` is called for each scrape and must be cheap.
     pub fn new(broker: Broker, settings: Settings, samples: impl Fn() -> Vec<Sample> + Send + Sync + 'static) -> Self {
         broker.meet(Arc::new(neighbours::OverHttp { options: settings.between_brokers.clone() }));
@@ -138,7 +166,7 @@ impl Admin {
         }
     }
 
-    /// Serves producers and consumers over WebSockets, too.
+    /// Also serves producers, consumers and readers over WebSockets, unless the argument is `None`.
     #[must_use]
     pub fn with_sockets(self, sockets: Option<WebSockets>) -> Self {
         Self { sockets, ..self }
@@ -149,12 +177,12 @@ impl Admin {
     }
 }
 
-/// Answers requests until `stop` resolves; those under way are answered first.
+/// Serves requests until `stop` resolves, and then completes the requests in progress.
 pub async fn serve(listeners: Vec<Listener>, limits: Limits, admin: Admin, stop: impl Future<Output = ()>) {
     http_server::serve(listeners, limits, service(admin), stop).await;
 }
 
-/// What is served below `/admin/v2/persistent` and `/admin/v2/non-persistent`.
+/// The routes below `/admin/v2/persistent` or `/admin/v2/non-persistent`.
 fn of_topics(domain: Domain) -> Routes {
     topics::routes()
         .merge(subscriptions::routes())
@@ -165,16 +193,16 @@ fn of_topics(domain: Domain) -> Routes {
         .of(domain)
 }
 
-/// Every path that is served, with and without a slash at its end, and those of the first admin REST.
+/// The complete HTTP service: every route, with or without a trailing slash, and the V1 paths.
 fn service(admin: Admin) -> MapRequest<Router, fn(Request) -> Request> {
     let renew = |request| old_paths::renew(trim(request));
     MapRequestLayer::new(renew as fn(Request) -> Request).layer(router(admin))
 }
 
-/// Takes the slash away from the end of the path: to the original's tools it is the same path.
+/// Removes a trailing slash from the path. Pulsar's tools treat both forms as the same path.
 fn trim(mut request: Request) -> Request {
     let (path, query) = (request.uri().path(), request.uri().query());
-    // The page of metrics has its slash by name.
+    // The trailing slash is part of the name of the metrics page.
     let trimmed = match path.strip_suffix('/') {
         Some(trimmed) if !trimmed.is_empty() && path != "/metrics/" => trimmed,
         _ => return request,
@@ -184,7 +212,7 @@ fn trim(mut request: Request) -> Request {
         None => trimmed.to_owned(),
     };
     let mut parts = request.uri().clone().into_parts();
-    // A part of a valid path is one, so this only fails for what would not be found, either.
+    // A prefix of a valid path is valid, so parsing fails only for a path that would not be found anyway.
     if let Ok(valid) = path_and_query.parse() {
         parts.path_and_query = Some(valid);
     }
@@ -194,7 +222,7 @@ fn trim(mut request: Request) -> Request {
     request
 }
 
-/// Everything that is served.
+/// All routes of the listener.
 fn routes() -> Routes {
     Routes::new()
         .nest("/admin/v2/brokers", brokers::routes())
@@ -220,16 +248,16 @@ fn routes() -> Routes {
         .merge(brokers::status_routes())
 }
 
-/// All others answer 404 as the original does.
+/// Builds the router with its middleware. Unknown paths get a 404 response, as in Pulsar.
 fn router(admin: Admin) -> Router {
     let routes = routes().into_router().fallback(reply::unknown_path).method_not_allowed_fallback(reply::wrong_method);
-    // Around all routes as one: a router puts a copy of each layer around each method of each path.
+    // Wrap all routes as a single service. Otherwise the router would copy each layer for every method of every path.
     Router::new()
         .fallback_service(routes.with_state(admin.clone()))
-        // The port has a limit.
+        // The HTTP server enforces its own limit on the body size.
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn_with_state(admin.clone(), audit::note))
         .layer(middleware::from_fn(elsewhere::show_the_way))
-        // The last layer is the first that sees a request.
+        // The layer that is added last sees a request first.
         .layer(middleware::from_fn_with_state(admin, authentication::find_out_who))
 }

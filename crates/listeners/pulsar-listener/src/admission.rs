@@ -1,20 +1,21 @@
-//! How many connections the broker takes, in all and from one address; and who has to go for whom.
+//! Connection limits, in total and per IP address, and eviction of connections to make space for new ones.
 //!
-//! Only those that have not introduced themselves have to: whoever opens sockets and says nothing keeps no client out.
+//! Only connections that have not completed the handshake are evicted, so a peer that opens sockets and stays silent
+//! cannot lock out real clients.
 
 use std::net::IpAddr;
 use std::task::{Context, Poll};
 
 use connection_limit::{Full, Limits, Replaced, Seats};
 
-/// `None`: no limit.
+/// Limits on the number of open connections. `None` means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ConnectionLimits {
-    /// `brokerMaxConnections`
+    /// Maximum number of connections (`brokerMaxConnections`).
     pub total: Option<usize>,
-    /// `brokerMaxConnectionsPerIp`
+    /// Maximum number of connections from one IP address (`brokerMaxConnectionsPerIp`).
     pub per_ip: Option<usize>,
-    /// `brokerMaxHalfOpenConnections`: those before the end of the handshake.
+    /// Maximum number of connections that have not completed the handshake (`brokerMaxHalfOpenConnections`).
     pub half_open: Option<usize>,
 }
 
@@ -29,11 +30,11 @@ pub(super) enum Refused {
 #[derive(Debug, Clone)]
 pub(super) struct Admission(Seats);
 
-/// The place of one connection; dropping it frees the place.
+/// The connection-limit permit of one connection. Dropping it releases the permit.
 #[derive(Debug)]
 pub(super) struct Seat {
     seat: connection_limit::Seat,
-    /// `None`: the peer has introduced itself, and the place is its own.
+    /// Resolves when the connection is evicted. `None` after the handshake, when it can no longer be evicted.
     replaced: Option<Replaced>,
 }
 
@@ -53,15 +54,15 @@ impl Admission {
 }
 
 impl Seat {
-    /// The peer has introduced itself.
+    /// Records that the peer has completed the handshake, which protects the connection from eviction.
     pub(super) fn keep(&mut self) {
-        // Somebody else may just have got the place: that is heard of then.
+        // If the connection has just been evicted, `replaced` stays set and reports the eviction.
         if self.seat.begin() {
             self.replaced = None;
         }
     }
 
-    /// Ready when somebody else has got the place.
+    /// Ready when the connection has been evicted to make space for a new one.
     pub(super) fn poll_replaced(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.replaced {
             Some(replaced) => std::pin::Pin::new(replaced).poll(cx),

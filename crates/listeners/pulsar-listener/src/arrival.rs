@@ -1,4 +1,4 @@
-//! Whether the rest of a large frame arrives.
+//! Detects a peer that stalls in the middle of sending a large frame.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -6,22 +6,24 @@ use std::time::Duration;
 
 use tokio::time::{Sleep, sleep};
 
-/// How often it is looked at.
+/// Interval between progress checks.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// A peer that sends less than this between two looks does not send: 13 kB a second are no link that anyone publishes over.
+/// A peer that sends fewer bytes than this between two checks counts as stalled. That is 13 kB/s, slower than any link
+/// used for publishing.
 const LEAST_BYTES: usize = 64 * 1024;
 
-/// Looked at while a frame is waited for; begins anew with the next one.
+/// Progress of the large frame that is being received. It is reset for each frame.
 #[derive(Debug, Default)]
 pub(super) struct Arrival {
     next_look: Option<Pin<Box<Sleep>>>,
-    /// Bytes of the frame that were there when the time to the next look began.
+    /// Bytes of the frame that had been received when the current check interval began.
     had: usize,
 }
 
 impl Arrival {
-    /// Ready with whether enough has come since the look before. `held`: bytes of the frame that are there.
+    /// Ready at the next check, with whether enough bytes have arrived since the previous one. `held` is the number of
+    /// bytes of the frame received so far.
     pub(super) fn poll_look(&mut self, held: usize, cx: &mut Context<'_>) -> Poll<bool> {
         let next = self.next_look.get_or_insert_with(|| {
             self.had = held;
@@ -32,7 +34,8 @@ impl Arrival {
         Poll::Ready(held - self.had >= LEAST_BYTES)
     }
 
-    /// It is us who does not read now: the time begins anew when the peer is waited for again.
+    /// Cancels the current interval because the broker, not the peer, has stopped the transfer. A new interval starts
+    /// when the connection waits for the peer again.
     pub(super) fn not_waited_for(&mut self) {
         self.next_look = None;
     }

@@ -1,4 +1,5 @@
-//! Work that goes through all topics of a namespace: not on a thread that serves messages.
+//! Runs work that iterates over all topics of a namespace on the blocking pool, so that it does not delay the threads
+//! that serve messages.
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use broker::door::BrokerError;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-/// So many run at once, each on a thread.
+/// Maximum number of jobs that run at the same time, each on its own thread.
 const AT_ONCE: usize = 8;
 
 pub(super) struct Aside {
@@ -18,18 +19,19 @@ impl Aside {
         Aside { turns: Arc::new(Semaphore::new(AT_ONCE)) }
     }
 
-    /// The work is dropped when this is. The caller's thread goes on driving its sockets and timers.
+    /// Runs `work` on a blocking thread while the caller's thread keeps driving its sockets and timers. Dropping the
+    /// returned future cancels the work.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, BrokerError>> + Send + 'static,
     ) -> Result<T, BrokerError> {
-        let turn = self.turns.clone().acquire_owned().await.expect("it is never closed");
+        let turn = self.turns.clone().acquire_owned().await.expect("the semaphore is never closed");
         let (runtime, (mut reply, answer)) = (Handle::current(), oneshot::channel());
-        // Ends with the work, or with whoever waits for it.
+        // The task is detached. It ends when the work completes or the caller stops waiting.
         drop(tokio::task::spawn_blocking(move || {
             let _turn = turn;
             runtime.block_on(async {
-                // Given up comes first: the runtime may be ending.
+                // Check for cancellation first, because the runtime may be shutting down.
                 tokio::select! {
                     biased;
                     () = reply.closed() => {}

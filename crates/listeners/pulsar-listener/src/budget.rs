@@ -1,4 +1,4 @@
-//! The memory that published messages may hold between the socket and their durable commit, for the whole process.
+//! The process-wide memory budget for published messages, from the socket read until their durable commit.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -6,36 +6,40 @@ use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 
-/// Counts the bytes of messages that were read and are not yet answered.
+/// Counts the bytes of published messages that have been read but not yet answered.
 ///
-/// Small frames are charged after they were read (they are in memory already), and reading stops at the soft limit.
-/// A large frame is charged piece by piece, as its bytes arrive: were it charged as a whole when it begins, peers that
-/// announce large frames and send nothing would use up the budget without using memory. Many half-read frames could use it
-/// up, too, and none could ever be completed; so the room between the soft and the hard limit, enough for the largest
-/// frame, belongs to one frame at a time, and a flood of small ones cannot starve it.
+/// Small frames are charged after they have been read, because they are in memory already, and reading stops at the
+/// soft limit.
+///
+/// A large frame is charged incrementally as its bytes arrive. If it were charged in full up front, peers that announce
+/// large frames and send nothing would exhaust the budget without using memory. Many partially read frames could also
+/// exhaust it, and then none of them could complete. The capacity between the soft and the hard limit, which fits the
+/// largest frame, is therefore reserved for one frame at a time, and a flood of small frames cannot starve that frame.
 #[derive(Debug)]
 pub struct PublishBudget {
     soft_limit: usize,
     hard_limit: usize,
     used: AtomicUsize,
-    /// The connection whose large frame may go beyond the soft limit; [`NOBODY`] if none does.
+    /// Id of the connection whose large frame may exceed the soft limit, or [`NO_CONNECTION`].
     completing: AtomicU64,
-    /// Whether `waiters` may hold someone: spares the releasing side the lock.
+    /// Whether `waiters` may be non-empty. It lets a release skip the lock.
     contended: AtomicBool,
     waiters: Mutex<Vec<Waker>>,
 }
 
-/// No connection has this id.
+/// Sentinel value that is never the id of a connection.
 const NOBODY: u64 = u64::MAX;
 
 impl PublishBudget {
-    /// `limit_bytes`: `None` for no limit. `largest_frame`: the largest frame a connection may send, in bytes.
+    /// Creates a budget of `limit_bytes`, or an unlimited one for `None`. `largest_frame` is the size in bytes of the
+    /// largest frame that a connection may send.
     pub fn new(limit_bytes: Option<usize>, largest_frame: usize) -> Self {
         let limit = limit_bytes.unwrap_or(usize::MAX);
         let soft_limit = limit - largest_frame.min(limit / 2);
         Self {
             soft_limit,
-            // The largest frame can be completed whatever others hold, even if the limit is smaller than two of them.
+            // The largest frame can always complete, whatever other connections hold, even if the limit is smaller than
+            // two such frames.
             hard_limit: soft_limit.saturating_add(largest_frame),
             used: AtomicUsize::new(0),
             completing: AtomicU64::new(NOBODY),
@@ -44,16 +48,17 @@ impl PublishBudget {
         }
     }
 
+    /// Bytes currently charged: unanswered publishes and partially read large frames.
     pub fn used_bytes(&self) -> usize {
         self.used.load(SeqCst)
     }
 
-    /// Charges what is in memory already.
+    /// Charges bytes that are already in memory. It never waits and may exceed the limits.
     pub(super) fn charge(&self, bytes: usize) {
         self.used.fetch_add(bytes, SeqCst);
     }
 
-    /// Returns what was charged.
+    /// Releases bytes that were charged with [`Self::charge`].
     pub(super) fn release(&self, bytes: usize) {
         if bytes == 0 {
             return;
@@ -62,9 +67,9 @@ impl PublishBudget {
         self.wake_waiters();
     }
 
-    /// Returns what a connection acquired for a large frame that is complete, or will never be.
+    /// Releases the bytes that a connection acquired for a large frame, once the frame is complete or abandoned.
     pub(super) fn release_frame(&self, connection: u64, bytes: usize) {
-        // Both before anybody is woken.
+        // Release both the reserve and the bytes before waking any waiter.
         let had_place = self.completing.compare_exchange(connection, NOBODY, SeqCst, SeqCst).is_ok();
         self.used.fetch_sub(bytes, SeqCst);
         if bytes > 0 || had_place {
@@ -72,14 +77,14 @@ impl PublishBudget {
         }
     }
 
-    /// Whether somebody has had to wait for memory since some was last released.
+    /// Whether a connection has had to wait for memory since the last release.
     pub(super) fn is_contended(&self) -> bool {
         self.contended.load(SeqCst)
     }
 
     fn wake_waiters(&self) {
-        // A waiter first raises the flag and then looks at the counts; here it is the other way round. So either it sees
-        // the new ones, or the flag is seen here.
+        // A waiter sets the flag and then reads the counters, while a release updates the counters and then reads the
+        // flag. So either the waiter sees the new counters or the release sees the flag.
         if self.contended.load(SeqCst) {
             let waiters = {
                 let mut waiters = self.waiters.lock();
@@ -95,8 +100,8 @@ impl PublishBudget {
         self.poll_when(cx, |budget| budget.used_bytes() < budget.soft_limit)
     }
 
-    /// Ready when `bytes` more were acquired for the large frame that a connection is reading. A connection has one such
-    /// frame at a time and gives everything back with [`Self::release_frame`].
+    /// Ready when `bytes` more have been acquired for the large frame that a connection is reading. A connection reads
+    /// one such frame at a time and releases all of its bytes with [`Self::release_frame`].
     pub(super) fn poll_acquire(&self, connection: u64, bytes: usize, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_when(cx, |budget| {
             let take = |limit: usize| {
@@ -106,7 +111,8 @@ impl PublishBudget {
             if take(budget.soft_limit) {
                 return true;
             }
-            // Whoever got the place keeps it while it waits: what is published is soon durable, and then it goes on.
+            // The connection that holds the reserve keeps it while it waits. Published messages soon become durable and
+            // release their memory, and then it can continue.
             let place = budget.completing.compare_exchange(NOBODY, connection, SeqCst, SeqCst);
             let has_place = place.is_ok() || place == Err(connection);
             has_place && take(budget.hard_limit)
@@ -156,7 +162,7 @@ mod tests {
         assert!(budget.poll_open(cx).is_ready());
         budget.charge(1);
         assert!(budget.poll_open(cx).is_pending());
-        assert!(budget.poll_open(cx).is_pending()); // Registered once.
+        assert!(budget.poll_open(cx).is_pending()); // The waker is registered only once.
         assert!(budget.poll_acquire(1, 30, cx).is_ready());
         assert!(budget.poll_acquire(1, 1, cx).is_pending());
         assert_eq!(budget.used_bytes(), 100);
@@ -164,7 +170,7 @@ mod tests {
         budget.release_frame(1, 30);
         assert_eq!(woken.0.load(SeqCst), 1);
         budget.release(1);
-        assert_eq!(woken.0.load(SeqCst), 1); // Nobody waits any more.
+        assert_eq!(woken.0.load(SeqCst), 1); // There are no waiters left.
         assert!(budget.poll_open(cx).is_ready());
     }
 
@@ -188,7 +194,7 @@ mod tests {
                         completed += 1;
                     }
                 }
-                assert_ne!((held, completed), before, "limit {limit}: nobody goes on");
+                assert_ne!((held, completed), before, "limit {limit}: no connection makes progress");
             }
             assert_eq!(budget.used_bytes(), 0);
         }
@@ -201,7 +207,7 @@ mod tests {
         budget.charge(80);
         assert!(budget.poll_acquire(1, 25, cx).is_pending());
         budget.release(5);
-        // It came first, so the place is not taken from it.
+        // Connection 1 asked first, so it keeps the reserve.
         assert!(budget.poll_acquire(2, 20, cx).is_pending());
         assert!(budget.poll_acquire(1, 25, cx).is_ready());
         budget.release_frame(1, 25);

@@ -1,4 +1,4 @@
-//! Why a connection ends.
+//! The reasons for which a connection is closed.
 
 use std::io;
 
@@ -8,35 +8,37 @@ use pulsar_proto::proto::base_command::Type;
 use super::admission::Refused;
 use super::session::Breach;
 
-/// Every reason but the first seven is the peer's fault: there is nothing sensible to answer, so the connection is closed
-/// without a word, as the original does.
+/// Why a connection is closed.
+///
+/// All reasons except the first seven are the peer's fault. There is no meaningful response to them, so the connection
+/// is closed without one, as Pulsar does.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
     #[error("closed by the peer")]
     ByPeer,
-    #[error("lost")]
+    #[error("connection lost")]
     Lost(#[source] io::Error),
     #[error("the broker is stopping")]
     Stopping,
     #[error("refused: {0}")]
     Refused(Refused),
-    #[error("it has not proved who it is")]
+    #[error("authentication failed")]
     NotLetIn,
-    /// Its unread messages keep others from getting theirs. They are sent again when it comes back.
-    #[error("the peer has stopped reading while others wait for the memory that its messages take")]
+    /// The peer's unread messages hold memory that other consumers need. They are redelivered when it reconnects.
+    #[error("the peer has stopped reading, and other consumers are waiting for the memory that its messages hold")]
     NotReading,
-    /// It may send the frame again when it comes back.
-    #[error("the rest of a large frame does not come while others wait for the memory that its beginning takes")]
+    /// The peer stalled in the middle of a large frame. It may resend the frame when it reconnects.
+    #[error("the peer stalled in the middle of a large frame, and other connections are waiting for the memory that the frame holds")]
     NotSending,
-    #[error("its place was needed, and it has not introduced itself yet")]
+    #[error("evicted before completing the handshake because a connection limit was reached")]
     Replaced,
     #[error(transparent)]
     Session(Breach),
     #[error("cannot read a frame")]
     Frame(#[from] FrameError),
-    #[error("command {0:?} is not for a broker")]
+    #[error("command {0:?} is not valid in a request to a broker")]
     NotForBroker(Type),
-    #[error("command {0:?} lacks a required field, or has an unknown value in it")]
+    #[error("command {0:?} lacks a required field or contains an unknown value")]
     MissingField(Type),
     #[error("SEND for producer {0}, which is not open")]
     NoProducer(u64),
@@ -44,13 +46,13 @@ pub(super) enum CloseReason {
     NoPermits(u64),
     #[error("cannot parse namespace `{0}`")]
     BadNamespace(String),
-    /// It would not understand that only one of its producers or consumers is closed.
-    #[error("a client of protocol version {0} must be closed as a whole")]
+    /// The client's protocol version has no command for closing a single producer or consumer.
+    #[error("protocol version {0} cannot close a single producer or consumer, so the whole connection is closed")]
     TooOldToClosePart(i32),
 }
 
 impl CloseReason {
-    /// Whether what was already said should still reach the peer.
+    /// Whether pending output should be flushed to the peer before the socket is closed.
     pub(super) fn is_polite(&self) -> bool {
         matches!(self, Self::Stopping | Self::Refused(_) | Self::NotLetIn | Self::TooOldToClosePart(_))
     }

@@ -1,7 +1,8 @@
-//! One connection: its socket, its loop, and what it writes.
+//! One client connection: its socket, its event loop and its output.
 //!
-//! A turn of the loop takes what shards left in the outbox, serves the frames that are there, and waits. Waiting polls
-//! everything at once, so that one wake-up costs at most one read and as many writes as the socket takes.
+//! Each loop iteration takes what shards have put in the outbox, handles the frames that have been received, and then
+//! waits. The wait polls all event sources together, so one wake-up costs at most one read, plus as many writes as the
+//! socket accepts.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -44,29 +45,33 @@ use super::throttle::Throttle;
 use super::turnstile::Toll;
 use super::{Shared, replies};
 
-/// Requests of one connection that the broker works on at the same time; beyond, the connection is not read.
+/// Maximum number of requests in progress per connection. At this limit the connection stops reading.
 const MAX_REQUESTS: usize = 1024;
 
-/// Nothing more is encoded while this many bytes wait for the socket.
+/// Encoding of outbox items pauses while this many bytes are waiting to be written to the socket.
 const OUTPUT_MARK: usize = 512 * 1024;
 
-/// A peer that has this much more of its answers unread is not read either.
+/// Bytes of unwritten responses, on top of [`OUTPUT_HIGH_WATERMARK`] and one message, at which the connection stops
+/// reading.
 const MAX_UNREAD_ANSWERS: usize = 1024 * 1024;
 
-/// Room for this many items is kept between two looks into the outbox.
+/// Capacity, in items, that the outbox buffers retain between uses.
 const KEPT_BATCH: usize = 1024;
 
-/// How long a peer may take to hear why it is sent away.
+/// How long a graceful close waits for the peer to read the final responses and disconnect.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// The same when the broker stops. Peers hang up within milliseconds; whoever does not is not worth a slower restart.
+/// Timeout of a graceful close during broker shutdown. Peers normally disconnect within milliseconds, and one that does
+/// not is not worth a slower restart.
 const LAST_FAREWELL: Duration = Duration::from_millis(250);
 
-/// The same for one that has sent messages. Were it cut off before it has read all receipts, it would send again what is stored;
-/// a busy machine may keep it from reading for a while.
+/// Timeout of a graceful close during broker shutdown, for a connection with producers. If it were cut off before
+/// reading all receipts, the client would resend messages that are already stored, and a busy machine may delay its
+/// reads.
 const LAST_RECEIPTS: Duration = Duration::from_secs(3);
 
-/// The oldest protocol version that knows each of these.
+/// The oldest protocol version that supports each of these features. The first is closing a single producer or
+/// consumer.
 const CLOSES_PARTS: i32 = 5;
 const END_OF_TOPIC: i32 = 9;
 const CHECKSUMS_IN_MESSAGES: i32 = 11;
@@ -76,45 +81,48 @@ pub(super) struct Connection {
     pub(super) shared: Arc<Shared>,
     pub(super) session: Session,
     pub(super) producers: Producers,
-    /// Of the producers, those that rest.
+    /// Publishes that are held back because their producers are throttled by a rate limit.
     pub(super) resting: Resting,
     pub(super) consumers: Consumers,
-    /// Watchers of topics by the ids the client chose; dropping one ends it.
+    /// Topic list watchers, keyed by the id that the client chose. Dropping the sender stops the watcher.
     pub(super) watchers: FxHashMap<u64, oneshot::Sender<()>>,
     pub(super) outbox: Arc<Outbox>,
-    /// `/ip:port`
+    /// The peer's address, formatted as `/ip:port`.
     pub(super) address: Arc<str>,
     host: IpAddr,
-    /// Who this is, for statistics; complete after the handshake.
+    /// Description of the client for statistics. It is complete after the handshake.
     pub(super) peer: Peer,
-    /// Who asks for everything that comes over this connection; complete after the handshake.
+    /// The principal on whose behalf all requests of this connection are authorized. It is complete after the
+    /// handshake.
     pub(super) caller: Caller,
     pub(super) guests: Guests,
     pub(super) credentials: Credentials,
-    /// Who has shown credentials, as soon as that is known.
+    /// The result of a finished authentication that the event loop has not yet handled.
     pub(super) proved: Option<Result<Proved, NotLetIn>>,
     requests: FuturesUnordered<BoxFuture<'static, Done>>,
-    /// Taken from the outbox and not encoded yet, and answers that must not overtake what is there.
+    /// Items taken from the outbox but not yet encoded, and responses that must not overtake them.
     taken: VecDeque<Said>,
-    /// Reused for taking.
+    /// Reusable buffer for draining the outbox.
     batch: Vec<Outgoing>,
     output: Output,
-    /// Ends of taken batches within everything ever encoded, with the weight each has in the outbox.
+    /// For each batch that is encoded but not fully written: its end offset in the output stream, and its weight in the
+    /// outbox.
     unwritten: VecDeque<(u64, usize)>,
     encoded_bytes: u64,
     written_bytes: u64,
-    /// Of what was taken, how many items were encoded.
+    /// Total number of items from `taken` that have been encoded.
     encoded_items: u64,
     slowness: Slowness,
-    /// The next look at it, while something waits for the socket.
+    /// Timer for the next slow-reader check. It runs only while output is waiting for the socket.
     next_look: Option<Pin<Box<Sleep>>>,
     pub(super) liveness: Liveness,
-    /// It was refused, and somebody told.
+    /// Whether the warning about a refused transaction request has been logged for this connection.
     pub(super) asked_for_transactions: bool,
-    /// It was found to exist, and need not be looked up for each message.
+    /// The last transaction that was verified to exist, cached to avoid a lookup for each message.
     pub(super) last_transaction: Option<TxnId>,
 
-    /// Its place among the connections: before the socket, so that whoever sees this one closed finds its place free.
+    /// Connection-limit permit. It is declared before the socket so that it is dropped first: a client that sees the
+    /// close can reconnect at once.
     pub(super) seat: Option<Seat>,
     pub(super) stream: Stream,
     pub(super) lodging: Lodging,
@@ -123,28 +131,28 @@ pub(super) struct Connection {
     decoder: FrameDecoder,
     keepalive: Interval,
     throttle: Throttle,
-    /// Bytes of unanswered publishes, charged to the budget.
+    /// Bytes of unanswered publishes that are charged to the publish budget.
     charged: usize,
-    /// Those that came and went in this turn, of which the budget does not know yet.
+    /// Bytes to charge to the budget, and (`unreleased`) to release from it, accumulated during this loop iteration.
     uncharged: usize,
     unreleased: usize,
-    /// Acquired for the part of a large frame that is there.
+    /// Bytes acquired from the budget for the large frame that is being read.
     reserved: usize,
-    /// Looks whether the rest of it comes, while it is waited for.
+    /// Detects a peer that stalls in the middle of a large frame.
     arrival: Arrival,
-    /// Serving has stopped with whole frames perhaps left in `input`.
+    /// Whether back-pressure stopped frame handling, possibly with complete frames left in `input`.
     stalled: bool,
     paused: bool,
     paused_since_tick: bool,
 }
 
-/// In the order of being said.
+/// An item waiting to be encoded. Items are sent in the order in which they were queued.
 pub(super) enum Said {
     ByShard(Outgoing),
     Answer(Command),
 }
 
-/// What may be written and read now.
+/// The reason why [`Connection::wait`] returned.
 enum Waited {
     Progress,
     Tick,
@@ -209,25 +217,26 @@ impl Connection {
         }
     }
 
-    /// Serves the connection to its end, or until another thread does.
+    /// Serves the connection until it closes or moves to another shard's thread.
     pub(super) async fn run(mut self: Box<Self>) {
         let span = info_span!("connection", cnx = %self.address);
         match self.serve().instrument(span.clone()).await {
             Ok(shard) => self.move_to(shard),
             Err(reason) => {
-                // Others have given their places up, which bound the open sockets.
+                // An evicted connection has already lost its permit. Permits bound the number of open sockets, so its
+                // socket is closed without waiting for the throttle.
                 let has_seat = !matches!(reason, CloseReason::Replaced);
                 self.leave(reason).instrument(span).await;
                 if has_seat {
                     self.close_parts();
-                    // Closing the socket is most of the work.
+                    // Closing the socket is most of the cost, so it passes through the accept throttle.
                     self.shared.turnstiles[self.lodging.shard()].pass(Toll::Plain).await;
                 }
             }
         }
     }
 
-    /// Producers and consumers close with their handles, after nobody listens any more.
+    /// Closes the outbox, and then closes the producers and consumers by dropping their handles.
     fn close_parts(&mut self) {
         self.outbox.close();
         self.producers = Producers::default();
@@ -236,25 +245,26 @@ impl Connection {
     }
 
     fn move_to(mut self: Box<Self>, shard: usize) {
-        debug!(cnx = %self.address, shard, "connection changes threads");
+        debug!(cnx = %self.address, shard, "moving the connection to another shard thread");
         self.shared.counters.moved();
         self.shared.broker.clone().spawn_on(shard, move || async move {
             if let Err(error) = self.stream.watch_from_here() {
-                debug!(cnx = %self.address, %error, "the thread before goes on watching the socket");
+                debug!(cnx = %self.address, %error, "cannot register the socket with the new thread; the previous thread keeps polling it");
             }
             self.keepalive = keepalive(self.keepalive.period());
             self.run().await;
         });
     }
 
-    /// Tells a peer that there is no place for it.
+    /// Tells the peer that a connection limit has been reached, and closes the connection.
     pub(super) async fn refuse(mut self: Box<Self>, refused: Refused) {
         self.answer(replies::error(pulsar_proto::NO_REQUEST, ServerError::NotAllowedError, refused.to_string()));
         self.leave(CloseReason::Refused(refused)).await;
     }
 
     async fn leave(&mut self, reason: CloseReason) {
-        // Who has said all he had to say has it stored. Others come back, and send again what they have no receipt for.
+        // If the peer closed the connection itself, its throttled publishes are still stored. In all other cases the
+        // client reconnects and resends the messages for which it has no receipt.
         if matches!(reason, CloseReason::ByPeer) {
             let producers: Vec<u64> = self.producers.slots.keys().copied().collect();
             producers.into_iter().for_each(|producer_id| self.pass_on_all(producer_id));
@@ -265,10 +275,10 @@ impl Connection {
                 CloseReason::Stopping => LAST_FAREWELL,
                 _ => FAREWELL,
             };
-            // Best effort: a peer that does not read is not waited for.
+            // Best effort: the timeout bounds the wait for a peer that does not read.
             let _ = timeout(patience, self.say_farewell()).await;
         } else {
-            // What was answered before the offence still goes out, if the socket takes it at once.
+            // Responses from before the error are still sent, if the socket accepts them immediately.
             poll_fn(|cx| {
                 let _ = self.poll_write(cx);
                 Poll::Ready(())
@@ -283,7 +293,7 @@ impl Connection {
         }
     }
 
-    /// Returns with the shard on whose thread it is to go on.
+    /// Runs the event loop. `Ok` holds the shard to whose thread the connection should move.
     async fn serve(&mut self) -> Result<usize, CloseReason> {
         loop {
             if self.shared.is_stopping() {
@@ -311,60 +321,60 @@ impl Connection {
         }
     }
 
-    /// Whether it has producers or consumers.
+    /// Whether the connection has any producers or consumers.
     pub(super) fn has_parts(&self) -> bool {
         !self.producers.slots.is_empty() || !self.consumers.slots.is_empty()
     }
 
-    /// Answers now, before whatever shards may have left in the outbox.
+    /// Encodes a response immediately, ahead of anything that shards have put in the outbox.
     pub(super) fn answer(&mut self, command: Command) {
         self.encode(|out| encode_command(command, out));
     }
 
-    /// Answers after everything that shards have said until now.
+    /// Queues a response behind everything that shards have put in the outbox so far.
     pub(super) fn answer_in_turn(&mut self, command: Command) {
         self.take_outbox();
         self.taken.push_back(Said::Answer(command));
     }
 
-    /// Who asks for lists of topics.
+    /// Identifies this connection and its client in the topic list history.
     pub(super) fn asker(&self) -> Asker {
         let library = self.peer.client_version.clone().unwrap_or_default();
         Asker { connection: self.outbox.id(), host: self.host, library }
     }
 
-    /// Those that end with the connection.
+    /// The number of requests that run until the connection closes: topic list watchers and the permission watch.
     fn lasting_requests(&self) -> usize {
         self.watchers.len() + usize::from(self.guests.is_followed)
     }
 
-    /// Works on `request` beside everything else; its result is served by [`Self::on_done`].
+    /// Runs `request` concurrently with the connection's other work. [`Self::on_done`] handles its result.
     pub(super) fn start(&mut self, request: impl Future<Output = Done> + Send + 'static) {
         self.requests.push(Box::pin(request));
     }
 
-    /// A publish was read that will hold `bytes` of memory.
+    /// Records that a publish has been read and will hold `bytes` of memory.
     pub(super) fn take_up(&mut self, bytes: usize) {
         self.uncharged += bytes;
     }
 
-    /// They are free again.
+    /// Records that `bytes` of publish memory have been freed.
     pub(super) fn give_back(&mut self, bytes: usize) {
         self.unreleased += bytes;
     }
 
-    /// A shard will answer a publish.
+    /// Records that a publish was handed to a shard, which will answer it.
     pub(super) fn published(&mut self) {
         self.throttle.published();
     }
 
-    /// `count` publishes of `bytes` together need no memory any more.
+    /// Records that `count` publishes, holding `bytes` of memory in total, are no longer pending.
     pub(super) fn settle(&mut self, count: usize, bytes: usize) {
         self.throttle.answered(count);
         self.unreleased += bytes;
     }
 
-    /// Tells the budget once a turn what has come and gone.
+    /// Applies the accumulated charges and releases to the shared budget, so that it is not updated for every message.
     fn balance(&mut self) {
         let (come, gone) = (std::mem::take(&mut self.uncharged), std::mem::take(&mut self.unreleased));
         self.charged = self.charged + come - gone;
@@ -376,17 +386,18 @@ impl Connection {
 
     // ---- reading
 
-    /// Serves whole frames for as long as nothing asks to stop.
+    /// Handles complete frames until none is left or back-pressure applies.
     fn serve_frames(&mut self) -> Result<(), CloseReason> {
         while self.may_serve() {
-            // Large frames take memory that is meant for messages.
+            // An unauthenticated peer must not send large frames, because they use the memory reserved for messages.
             if self.session.is_stranger() && self.input.front_frame_len().is_some_and(|len| len > SMALL_FRAME) {
                 return Err(self.turn_away(&NotLetIn::TooLarge));
             }
             let Some(frame) = self.decoder.decode(&mut self.input.bytes)? else { break };
             self.serve_command(frame)?;
             if self.reserved > 0 {
-                // It was for this frame. The message, if it was one, is charged by itself from now on.
+                // The reservation was for this frame. If the frame was a publish, its message is charged separately
+                // from now on.
                 self.balance();
                 self.shared.budget.release_frame(self.outbox.id(), std::mem::take(&mut self.reserved));
                 self.arrival = Arrival::default();
@@ -397,7 +408,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether what is in memory already may be served.
+    /// Whether frames that are already in memory may be handled, that is, no back-pressure applies.
     fn may_serve(&self) -> bool {
         !self.throttle.is_stopped()
             && !self.resting.is_full(&self.shared)
@@ -405,29 +416,29 @@ impl Connection {
             && self.output.len() < OUTPUT_MARK + MAX_UNREAD_ANSWERS + self.shared.broker.config().max_message_bytes
     }
 
-    /// Whether a large frame that has just begun stays in the socket while a producer rests: it might have to wait, and others
-    /// need its memory.
+    /// Whether a large frame that has just started is left in the socket because a producer is throttled. The frame
+    /// might have to wait, and other connections need the memory that it would hold.
     fn keeps_large_frame_out(&self) -> bool {
         self.reserved == 0 && self.resting.somebody_rests() && self.input.large_frame_bytes().is_some()
     }
 
-    /// Ready when the socket may be looked at.
+    /// Ready when the connection may read from its socket.
     fn poll_may_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.may_serve() {
-            return Poll::Pending; // What ends this wakes the task.
+            return Poll::Pending; // The event that lifts the back-pressure wakes the task.
         }
         if self.keeps_large_frame_out() {
-            return Poll::Pending; // The end of the rest wakes it.
+            return Poll::Pending; // The end of the throttling wakes the task.
         }
-        // Consumers and newcomers add nothing to the budget: their acknowledgements and requests go on. A large frame asks
-        // by itself.
+        // A connection without producers adds nothing to the budget, so its acknowledgements and requests keep flowing.
+        // A large frame acquires its memory separately, in `poll_memory`.
         if self.producers.slots.is_empty() || self.input.large_frame_bytes().is_some() {
             return Poll::Ready(());
         }
         self.shared.budget.poll_open(cx)
     }
 
-    /// Ready when what has arrived of a large frame has its memory.
+    /// Ready when the budget has granted the memory for the next read of a large frame.
     fn poll_memory(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(wanted) = self.input.large_frame_bytes().filter(|wanted| *wanted > self.reserved) else {
             return Poll::Ready(());
@@ -442,7 +453,7 @@ impl Connection {
             self.note_paused(true);
             return Poll::Pending;
         }
-        // First whether there is something, then the memory for it.
+        // Acquire memory only once there is something to read.
         if self.stream.poll_read_ready(cx).map_err(CloseReason::Lost)?.is_pending() {
             self.note_paused(false);
             self.input.before_wait();
@@ -470,8 +481,8 @@ impl Connection {
         }
     }
 
-    /// While nothing arrives: ready when the connection has to go, because it holds memory for a frame whose rest does not
-    /// come, and others wait for memory.
+    /// Polled while the socket has no data. Ready when the connection must close, because it holds memory for a stalled
+    /// frame while other connections wait for memory.
     fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         if self.reserved == 0 {
             return Poll::Pending;
@@ -498,7 +509,7 @@ impl Connection {
 
     // ---- waiting
 
-    /// Asks the peer for those who want to know whether it is there.
+    /// Pings the peer if shards have asked whether it is still alive.
     fn ask_peer(&mut self) {
         let probes = self.outbox.take_probes();
         if probes.is_empty() {
@@ -506,25 +517,26 @@ impl Connection {
         }
         self.liveness.ask(probes, self.shared.broker.config().connection_liveness_check_timeout);
         match self.session.probe() {
-            // The keepalive does not count it: its next look may come before the answer can.
+            // The keepalive does not count this ping, because its next tick may come before the peer can answer.
             Some(Probe::SendPing) => self.answer(Command::Ping(proto::CommandPing {})),
             Some(Probe::UnderWay) => {}
             None => self.liveness.heard(),
         }
     }
 
-    /// Ready when the peer was asked and has not answered.
+    /// Ready when a liveness probe has timed out.
     fn poll_silent(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         std::task::ready!(self.liveness.poll_silent(cx));
         if self.paused && !self.has_hung_up() {
-            // Its answer may lie unread in the socket.
+            // Reading is paused, so the peer's answer may be unread in the socket.
             self.liveness.heard();
             return Poll::Pending;
         }
         Poll::Ready(CloseReason::Session(Breach::PeerSilent))
     }
 
-    /// Whether the peer has closed its side, behind whatever lies unread. A connection whose producers rest is not read for long.
+    /// Whether the peer has closed its side, even if unread data precedes the close. A connection with throttled
+    /// producers can stay unread for a long time.
     fn has_hung_up(&self) -> bool {
         self.stream.has_hung_up()
     }
@@ -535,7 +547,7 @@ impl Connection {
         let mut ready = pin!(outbox.ready());
         poll_fn(|cx| {
             let mut progress = false;
-            // Answers of the broker first, so that they leave with this turn's writes.
+            // Handle completed requests first, so that their responses are written in this iteration.
             while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {
                 progress = true;
                 self.on_done(done);
@@ -557,7 +569,7 @@ impl Connection {
             }
             progress |= ready.as_mut().poll(cx).is_ready();
             progress |= self.resting.poll_rested(self.keeps_large_frame_out(), cx).is_ready();
-            // Frames that are in memory already are served without waiting for a read that may never come.
+            // Handle frames that are already in memory without waiting for a read that may never happen.
             progress |= self.stalled && self.may_serve();
             match self.poll_read(cx) {
                 Poll::Ready(Ok(())) => progress = true,
@@ -601,7 +613,7 @@ impl Connection {
         }
     }
 
-    /// Encodes what shards have said, as far as the socket may soon take it.
+    /// Encodes items from the outbox until the output reaches its high watermark.
     fn encode_taken(&mut self) -> Result<(), CloseReason> {
         self.ask_peer();
         self.take_outbox();
@@ -619,7 +631,7 @@ impl Connection {
         }
         if weight > 0 {
             self.unwritten.push_back((self.encoded_bytes, weight));
-            // Not everything that is taken is something to write.
+            // Some items encode to nothing, so the batch may already count as written.
             self.tell_written();
         }
         self.balance();
@@ -721,7 +733,7 @@ impl Connection {
         self.encoded_bytes += (self.output.len() - before) as u64;
     }
 
-    /// Writes what the socket takes. Answers whether there is room to encode more.
+    /// Writes as much as the socket accepts. Returns whether the output is small enough to encode more.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         while !self.output.is_empty() {
             let mut slices = [IoSlice::new(&[]); MAX_SLICES];
@@ -733,12 +745,14 @@ impl Connection {
                 Poll::Pending => break,
             }
         }
-        // TLS has taken more than its socket. Were it not asked again, the end of an answer could stay behind.
+        // TLS may have buffered more than the socket accepted. Without a flush, the end of a response could remain
+        // unsent.
         let _ = Pin::new(&mut self.stream).poll_flush(cx).map_err(CloseReason::Lost)?;
         Ok(self.output.len() < OUTPUT_MARK / 2)
     }
 
-    /// Looks now and then whether what waits for the socket waits long. Ready when the connection has to go.
+    /// Periodically checks whether the peer keeps up with the output. Ready when the connection must close because the
+    /// peer has stopped reading.
     fn poll_slowness(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         if self.output.is_empty() {
             if self.slowness.is_slow() {
@@ -772,7 +786,8 @@ impl Connection {
                 self.outbox.set_slow(is_slow);
             }
             if is_slow && !was_slow {
-                // Shards copy what comes from now on; this is what came before.
+                // Shards copy all further payloads out of their shared blocks. Do the same for those that are already
+                // queued.
                 self.take_outbox();
                 self.output.unpin();
                 for said in &mut self.taken {
@@ -804,19 +819,20 @@ impl Connection {
         }
     }
 
-    /// Says all there is to say, and waits for the peer to hang up: closing with unread bytes would make the system throw away
-    /// what we have just written.
+    /// Flushes all pending output, shuts down the write side and waits for the peer to disconnect. Closing a socket
+    /// that has unread input would make the kernel discard the output that was just written.
     async fn say_farewell(&mut self) -> io::Result<()> {
         poll_fn(|cx| {
-            // Requests come to their end now that the topics are closed, except for those that watch.
+            // The topics are closed, so all requests complete, except the long-lived watchers.
             while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {
                 self.on_done(done);
             }
             loop {
                 self.take_outbox();
-                // Messages come again, to whoever consumes them next. Receipts do not.
+                // Skip messages, which are redelivered to the next consumer. Receipts are never resent, so they are
+                // kept.
                 self.taken.retain(|said| !matches!(said, Said::ByShard(Outgoing::Message(_))));
-                // What an old client does not understand is left out: it hears the end of the connection.
+                // Commands that an old client does not understand are skipped. It sees the connection close instead.
                 let _ = self.encode_taken();
                 if self.poll_write(cx).is_err() {
                     return Poll::Ready(());
@@ -854,5 +870,5 @@ impl Drop for Connection {
     }
 }
 
-/// Requests keep the consumer they are about alive.
+/// A consumer handle shared with the requests in progress, which keep the consumer alive.
 pub(super) type SharedConsumer = Arc<broker::door::ConsumerHandle>;

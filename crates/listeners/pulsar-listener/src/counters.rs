@@ -1,8 +1,9 @@
-//! Figures of the door for metrics. Relaxed: each stands for itself.
+//! The listener's counters for metrics. They are independent of each other, so all accesses use relaxed ordering.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+/// Live counters of the listener, updated by all connections. [`Self::read`] takes a snapshot.
 #[derive(Debug, Default)]
 pub struct NativeCounters {
     opened: AtomicU64,
@@ -16,32 +17,34 @@ pub struct NativeCounters {
     moved: AtomicU64,
 }
 
-/// One reading of [`NativeCounters`].
+/// A snapshot of [`PulsarListenerCounters`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NativeStats {
     /// Connections accepted since the start (`pulsar_connection_created_total_count`).
     pub opened: u64,
-    /// Connections ended since the start (`pulsar_connection_closed_total_count`).
+    /// Connections closed since the start (`pulsar_connection_closed_total_count`).
     pub closed: u64,
     /// Connections open now (`pulsar_active_connections`).
     pub active: u64,
     /// Completed handshakes (`pulsar_connection_create_success_count`).
     pub handshakes: u64,
-    /// Connections that ended without one, refused ones included (`pulsar_connection_create_fail_count`).
+    /// Connections that closed without completing the handshake, including refused ones
+    /// (`pulsar_connection_create_fail_count`).
     pub refused: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
-    /// Connections that are not read now, for back-pressure (`pulsar_broker_throttled_connections`).
+    /// Connections whose reading is currently paused by back-pressure (`pulsar_broker_throttled_connections`).
     pub paused: u64,
     /// Messages refused because their checksum was wrong.
     pub checksum_errors: u64,
-    /// How often a connection has changed threads.
+    /// Number of times that a connection has moved to another shard thread.
     pub moved: u64,
 }
 
 impl NativeCounters {
+    /// Takes a snapshot. The counters are read one at a time, so the snapshot is not atomic.
     pub fn read(&self) -> NativeStats {
-        // `closed` first, so that `active` never falls below zero.
+        // Read `closed` first, so that `active` never falls below zero.
         let closed = self.closed.load(Relaxed);
         let opened = self.opened.load(Relaxed);
         NativeStats {

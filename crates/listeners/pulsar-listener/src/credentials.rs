@@ -1,6 +1,7 @@
-//! Who a client is: what it shows with CONNECT, and again when that ends.
+//! Client authentication: the credentials sent in CONNECT, and their refresh when they expire.
 //!
-//! What may happen when is decided by `session`; here credentials are handed to those who know them, and clients hear the outcome.
+//! `session` decides which step is allowed when. This module passes credentials to the authenticator and reports the
+//! outcome to the client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,34 +21,36 @@ use super::replies;
 use super::resources::Done;
 use super::session::{Breach, End, Peer, Verdict};
 
-/// How clients have to prove who they are.
+/// Authentication settings of the listener.
 #[derive(Debug, Clone)]
 pub struct Authentication {
     pub authenticator: Authenticator,
-    /// `authenticationRefreshCheckSeconds`: so long before its credentials end, a client is asked for new ones.
+    /// How long before its credentials expire a client is asked to refresh them (`authenticationRefreshCheckSeconds`).
     pub renewal_time: Duration,
 }
 
-/// What the client hears when it is asked for new credentials; its library knows the word.
+/// The AUTH_CHALLENGE payload that client libraries recognize as a request to refresh their credentials.
 const RENEW: &[u8] = b"PulsarAuthRefresh";
 
-/// How often the clock is asked whether credentials have ended: it may be set while they hold.
+/// Maximum interval between expiry checks. The system clock may be changed while the credentials are valid.
 const LOOK: Duration = Duration::from_secs(60);
 
-/// Some clients fetch new credentials only when the old ones have ended. They have so long for it, at most.
+/// Maximum grace period after expiry. Some clients fetch new credentials only once the old ones have expired.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Somebody who has proved who he is.
+/// The result of a successful authentication.
 pub(super) struct Proved {
     role: Arc<str>,
     original: Option<Arc<str>>,
-    /// Of the two, the one whose credentials are renewed.
+    /// The identity whose credentials are refreshed: the original principal's if it authenticates itself, otherwise the
+    /// peer's.
     renewed: Identity,
-    /// When those of the other end, a proxy's: nobody can ask for them.
+    /// When the proxy's own credentials expire, if the original principal's are the ones refreshed. The proxy's cannot
+    /// be refreshed, so the connection closes at this time.
     last_end: Option<SystemTime>,
 }
 
-/// Why somebody is not let in. The first of each is for him, the reason for the log.
+/// Why authentication failed. The client receives only a generic error, and the detailed reason is logged.
 pub(super) enum NotLetIn {
     Credentials(Refused),
     Roles(Refused),
@@ -55,21 +58,21 @@ pub(super) enum NotLetIn {
     TooLarge,
 }
 
-/// Credentials on their way to those who know them. `data`: as they came.
+/// Credentials to pass to the authenticator. `data` holds the bytes that the client sent.
 struct Shown {
     method: String,
     data: Vec<u8>,
 }
 
-/// The credentials of a connection.
+/// Tracks when the credentials of a connection expire and must be refreshed.
 #[derive(Default)]
 pub(super) struct Credentials {
-    /// How those were shown that may have to be renewed; new ones come in the same way.
+    /// The authentication method of the credentials that may need a refresh. Refreshed credentials use the same method.
     method: String,
     expires: Option<SystemTime>,
-    /// See [`Proved::last_end`].
+    /// See [`Authenticated::proxy_expiry`].
     last_end: Option<SystemTime>,
-    /// When new ones are due, or the time for them is over.
+    /// When a refresh is due, or when the time allowed for a requested refresh runs out.
     end: Option<SystemTime>,
     next_look: Option<Pin<Box<Sleep>>>,
 }
@@ -80,14 +83,15 @@ impl Credentials {
         self.next_look = None;
     }
 
-    /// New ones are due `lead` before these expire, or half-way there. Who has answered with the old ones is asked once more at their end.
+    /// Schedules a refresh `lead` before `expires`, but no earlier than halfway through the remaining lifetime. A
+    /// client that answered with its old credentials is asked once more when they expire.
     fn hold_until(&mut self, expires: Option<SystemTime>, lead: Duration, now: SystemTime) {
         let lead = if expires == self.expires { Duration::ZERO } else { lead };
         self.expires = expires;
         self.end_at(expires.map(|end| end - lead.min(end.duration_since(now).unwrap_or_default() / 2)));
     }
 
-    /// Ready when they have ended. To be told then when the next end is.
+    /// Ready when the deadline has passed. The caller must then set the next deadline.
     pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(end) = self.end else { return Poll::Pending };
         loop {
@@ -105,7 +109,7 @@ impl Credentials {
 impl Connection {
     pub(super) fn peer_of(&self, connect: &proto::CommandConnect) -> Peer {
         let flags = connect.feature_flags.unwrap_or_default();
-        // What a proxy has only told of somebody cannot be asked for again.
+        // An original principal that the proxy only named, without its credentials, cannot be asked for a refresh.
         let is_somebodys_word = connect.original_principal.is_some() && !self.original_proves_itself();
         let version = connect.client_version.clone();
         Peer {
@@ -119,7 +123,8 @@ impl Connection {
         authentication.is_some_and(|authentication| authentication.authenticator.original_proves_itself())
     }
 
-    /// Finds out whose credentials came with CONNECT or AUTH_RESPONSE; [`Self::let_in`] goes on from there.
+    /// Starts authenticating the credentials of a CONNECT or AUTH_RESPONSE. [`Self::finish_authentication`] handles the
+    /// result.
     pub(super) fn find_out_who(&mut self, command: Command) -> Result<(), CloseReason> {
         let Some(Authentication { authenticator, .. }) = self.shared.config.authentication.clone() else {
             return Ok(());
@@ -141,7 +146,7 @@ impl Connection {
                 let shown = Shown { method: self.credentials.method.clone(), data: data.to_vec() };
                 let (role, original) = (self.caller.role().map(Arc::from), self.caller.original().map(Arc::from));
                 self.start(async move {
-                    // Certificates need no renewal: their time is looked at by TLS.
+                    // Certificates need no refresh, because TLS checks their validity period.
                     let renewed = shown.identity(&authenticator, None).await;
                     let proved = renewed.map(|renewed| Proved {
                         role: role.unwrap_or_default(),
@@ -157,13 +162,13 @@ impl Connection {
         Ok(())
     }
 
-    /// Answers somebody of whom it has become known who he is, or that he has not proved it.
+    /// Handles a finished authentication, if there is one: accepts the client, or refuses it and closes the connection.
     pub(super) fn let_in(&mut self) -> Result<(), CloseReason> {
         let Some(result) = self.proved.take() else { return Ok(()) };
         let proved = result.map_err(|why| self.turn_away(&why))?;
         let verdict = self.session.proved(proved.renewed.role.clone());
         if let Verdict::Close(breach) = verdict {
-            info!(reason = %breach, "a client was sent away");
+            info!(reason = %breach, "closing the connection: the client's credentials are no longer valid");
             return Err(CloseReason::Session(breach));
         }
         let can_be_asked = self.session.peer().is_some_and(|peer| peer.renews_credentials);
@@ -180,7 +185,7 @@ impl Connection {
 
     pub(super) fn turn_away(&mut self, why: &NotLetIn) -> CloseReason {
         let method: String = self.credentials.method.escape_debug().take(32).collect();
-        info!(cnx = %self.address, method, reason = %why.reason(), "a client was not let in");
+        info!(cnx = %self.address, method, reason = %why.reason(), "authentication failed");
         self.answer(why.answer());
         CloseReason::NotLetIn
     }
@@ -189,7 +194,8 @@ impl Connection {
         self.shared.config.authentication.as_ref().map_or(Duration::ZERO, |authentication| authentication.renewal_time)
     }
 
-    /// New credentials are due, or the time for them is over.
+    /// Handles the credentials deadline: sends AUTH_CHALLENGE, or closes the connection if a refresh is impossible or
+    /// overdue.
     pub(super) fn ask_for_credentials(&mut self) -> Result<(), CloseReason> {
         let end = match self.credentials.end == self.credentials.last_end {
             true => End::Close(Breach::CredentialsEnded),
@@ -211,7 +217,7 @@ impl Connection {
                 Ok(())
             }
             End::Close(breach) => {
-                info!(reason = %breach, "a client was sent away");
+                info!(reason = %breach, "closing the connection: the client's credentials are no longer valid");
                 Err(CloseReason::Session(breach))
             }
         }
@@ -239,13 +245,14 @@ impl NotLetIn {
     fn reason(&self) -> String {
         match self {
             Self::Credentials(refused) | Self::Roles(refused) => refused.to_string(),
-            Self::TooLarge => "it sends a frame larger than any credentials".to_owned(),
-            Self::Version => "it names the version of a proxy, and is not one of proxyRoles".to_owned(),
+            Self::TooLarge => "the client sent a frame that is too large for an unauthenticated connection".to_owned(),
+            Self::Version => "the client set a proxy version, but its role is not in proxyRoles".to_owned(),
         }
     }
 }
 
-/// Clients of old have a number for it. Without any there are no credentials.
+/// The name of the authentication method. Old clients send an enum value instead of a name. If both are absent, the
+/// method is `none`.
 fn method_of(connect: &proto::CommandConnect) -> String {
     match (&connect.auth_method_name, connect.auth_method) {
         (Some(name), _) => name.clone(),
@@ -274,7 +281,7 @@ async fn prove(
                 method: connect.original_auth_method.unwrap_or_else(|| "none".to_owned()),
                 data: connect.original_auth_data.unwrap_or_default().into_bytes(),
             };
-            // The certificate is the proxy's.
+            // The TLS certificate belongs to the proxy, not to the original principal.
             let original = original.identity(authenticator, None).await.map_err(NotLetIn::Credentials)?;
             (Some(original.role.clone()), original, identity.expires)
         }
@@ -287,7 +294,7 @@ async fn prove(
     Ok(Proved { role, original, renewed, last_end })
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell reads the clock for its cores")]
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock for its state machines")]
 fn now() -> SystemTime {
     SystemTime::now()
 }

@@ -1,20 +1,23 @@
-//! The bytes a connection has read and not yet understood, in blocks that grow with its traffic.
+//! The read buffer of a connection: bytes that are received but not yet decoded, in blocks whose size adapts to the
+//! traffic.
 
 use bytes::BytesMut;
 
-/// A quiet connection reads into a block this large, and holds none while nothing arrives.
+/// Block size of a connection with little traffic. Such a connection holds no block while it is idle.
 const SMALL_BLOCK: usize = 16 * 1024;
 
-/// A busy one's block, while there is memory for it. Larger ones no longer save anything: at 256 KiB a GB is 4096 reads.
+/// Block size of a busy connection, if its share of memory allows. Larger blocks gain nothing: at 256 KiB, a GB takes
+/// 4096 reads.
 const LARGE_BLOCK: usize = 256 * 1024;
 
-/// A frame up to this size is read without asking for memory first.
+/// A frame up to this size is read without first acquiring memory from the publish budget.
 pub(super) const SMALL_FRAME: usize = 64 * 1024;
 
 /// Length of the size field before a frame.
 pub(super) const SIZE_FIELD: usize = 4;
 
-/// The messages of a block are slices of it: it is free again when the last of them is durable and forgotten.
+/// The read buffer. Decoded messages are slices of a block, so a block is freed only when its last message is durable
+/// and dropped.
 #[derive(Debug)]
 pub(super) struct Input {
     pub(super) bytes: BytesMut,
@@ -27,27 +30,29 @@ impl Input {
         Self { bytes: BytesMut::new(), block: SMALL_BLOCK, read_since_tick: false }
     }
 
-    /// Length of the frame at the front, its size field included, once that field is there.
+    /// Length of the first frame in the buffer, including its size field. `None` until that field has been received.
     pub(super) fn front_frame_len(&self) -> Option<usize> {
         let size = self.bytes.first_chunk::<SIZE_FIELD>()?;
         Some(SIZE_FIELD + u32::from_be_bytes(*size) as usize)
     }
 
-    /// What the front frame will take after the next read, if it is a large one: memory has to be asked for.
+    /// The memory that the first frame will occupy after the next read, if it is a large frame. The caller must acquire
+    /// that memory from the budget.
     pub(super) fn large_frame_bytes(&self) -> Option<usize> {
         let frame = self.front_frame_len().filter(|frame| *frame > SMALL_FRAME)?;
         let held = self.bytes.len();
-        // Its beginning is a small frame like any other.
+        // The start of a large frame is treated like a small frame.
         (held > SMALL_FRAME / 4).then(|| frame.min(held + self.next_step(frame)))
     }
 
-    /// What is still missing of a frame is read in steps that double: memory follows what really came.
+    /// Size of the next read of a frame. It is at most twice the bytes received so far, so memory use follows what the
+    /// peer has actually sent.
     fn next_step(&self, frame: usize) -> usize {
         let held = self.bytes.len();
         frame.saturating_sub(held).min(2 * held)
     }
 
-    /// Makes room for the next read.
+    /// Reserves capacity for the next read.
     pub(super) fn prepare(&mut self) {
         let held = self.bytes.len();
         let missing = self.front_frame_len().map_or(0, |frame| self.next_step(frame));
@@ -57,8 +62,8 @@ impl Input {
         }
     }
 
-    /// To be told how much a read brought, and how much it could have brought. `share`: what one connection may use of the
-    /// process's memory for blocks, in bytes.
+    /// Adapts the block size after a read of `read` bytes into `spare` bytes of capacity. `share` is the block memory,
+    /// in bytes, that one connection may use.
     pub(super) fn on_read(&mut self, read: usize, room: usize, share: usize) {
         self.read_since_tick = true;
         let largest = share.clamp(SMALL_BLOCK, LARGE_BLOCK);
@@ -70,22 +75,23 @@ impl Input {
         self.block = self.block.min(largest);
     }
 
-    /// What came is little, and a published message would keep the whole block until it is durable: a thousand connections
-    /// that publish now and then would keep a thousand blocks.
+    /// Copies a small amount of input out of its block. A published message would otherwise pin the whole block until
+    /// it is durable, and a thousand occasional publishers would pin a thousand blocks.
     pub(super) fn compact(&mut self) {
         if self.block == SMALL_BLOCK && self.bytes.len() <= SMALL_BLOCK / 4 {
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
     }
 
-    /// Before waiting: a quiet connection holds no block while nothing arrives. 10 000 of them cost nothing.
+    /// Frees an empty small block before the connection waits, so that even 10,000 idle connections use no buffer
+    /// memory.
     pub(super) fn before_wait(&mut self) {
         if self.bytes.is_empty() && self.block == SMALL_BLOCK {
             self.bytes = BytesMut::new();
         }
     }
 
-    /// To be called once per keepalive interval.
+    /// Returns to the small block size if nothing was read since the last call. Call it once per keepalive interval.
     pub(super) fn tick(&mut self) {
         if !std::mem::take(&mut self.read_since_tick) {
             self.block = SMALL_BLOCK;

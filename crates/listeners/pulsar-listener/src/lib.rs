@@ -1,10 +1,37 @@
-//! The door of the binary protocol: frames in, typed calls to the broker, frames out.
+//! The listener for Pulsar's binary protocol. It decodes frames, makes typed calls to the broker and encodes the
+//! responses.
 //!
-//! Lives here: the listener, one task a connection, and the only place of the broker that knows commands and error codes.
-//! Must never know: how topics work, shards beyond their threads, ledgers.
-//! Read first: [`NativeDoor`] (start and stop), `connection` (the loop of one connection), `serve` (what each command does).
-//! Tests: the decisions beside their modules (`session`, `throttle`, `budget`, `output`, `input`, `admission`), hostile input
-//! through a real socket in `tests`.
+//! This crate accepts connections and runs one task per connection. It is the only part of the broker that knows the
+//! protocol's commands and error codes. It must not depend on topic internals or ledgers, and it knows shards only as
+//! threads to run on.
+//!
+//! Read first: [`PulsarListener`] (start and stop), `connection` (the event loop of one connection) and `serve` (the
+//! command handlers).
+//!
+//! Unit tests are next to the code (`session`, `throttle`, `budget`, `output`, `input`, `admission` and others). The
+//! `tests` module drives the listener through a real socket, including with malformed input.
+//!
+//! # Invariants
+//!
+//! - The receipts of a producer are sent in the order of its SEND commands.
+//! - Every command declares the permission that it requires. A request whose authorization cannot be decided is
+//!   refused.
+//! - Every queue is bounded and applies back-pressure to the socket that feeds it.
+//!
+//! # Where to make a change
+//!
+//! - To change a protocol command, start in `serve` and its submodules (`serve::lookup` for patterns and topic list
+//!   watchers, `serve::coordinators` and `serve::transactions` for transactions).
+//! - To change authentication or credential refresh, start in `session` and `credentials`.
+//! - To change the permission that a command requires, or what happens when one is revoked, start in
+//!   `permission_checks`. Then run the tests with `WRITE_DOCS=1` to regenerate `docs/rights.md`.
+//! - To change which thread serves a connection, start in `shard_affinity`.
+//! - To change how established connections are protected from connection storms, start in `accept_throttle`.
+//! - To change how slow consumers are detected and disconnected, start in `slow_reader`.
+//! - To change how publish rate limits delay a producer, start in `publish_pause`.
+//! - To change what clients receive when the broker stops, start at `close_gracefully` in `connection`.
+//! - To change which threads list the topics of a namespace, start in `background_pool`.
+//! - To change where a pattern consumer starts on a new topic, start in `topic_list_history` and `serve::consuming`.
 
 mod admission;
 mod arrival;
@@ -55,16 +82,16 @@ pub use self::credentials::Authentication;
 pub use self::listener::{NativeDoor, Port};
 pub use self::texts::TextLimits;
 
-/// Settings of the door alone; the others it needs are in [`broker::door::BrokerConfig`].
+/// Settings that apply only to this listener. Its other settings come from [`broker::door::BrokerConfig`].
 #[derive(Debug, Clone)]
 pub struct NativeConfig {
-    /// What CONNECTED carries. Clients look into it for what the original can do, so it names its version.
+    /// The server version sent in CONNECTED. Clients detect features from this string, so it names a Pulsar version.
     pub server_version: String,
-    /// Clients are told to stay with the address they came to.
+    /// Whether lookup responses tell clients to keep using the address that they connected to.
     pub standalone: bool,
     pub limits: ConnectionLimits,
     pub texts: TextLimits,
-    /// `None`: everybody is let in.
+    /// `None` disables authentication.
     pub authentication: Option<Authentication>,
 }
 
@@ -86,26 +113,26 @@ impl NativeConfig {
     }
 }
 
-/// What all connections share.
+/// State shared by all connections of the listener.
 struct Shared {
     broker: Broker,
     config: NativeConfig,
     budget: PublishBudget,
     counters: NativeCounters,
-    /// `maxConcurrentLookupRequest`
+    /// One permit per concurrent lookup (`maxConcurrentLookupRequest`).
     lookups: Arc<Semaphore>,
     listings: Listings,
     aside: aside::Aside,
-    /// By shard.
+    /// CPU load of each shard thread, indexed by shard.
     loads: Box<[Mutex<Load>]>,
     turnstiles: Box<[Turnstile]>,
     stopping: AtomicBool,
     live: Mutex<Live>,
-    /// Told when the last connection has gone.
+    /// Notified when the last connection has closed.
     all_gone: Notify,
 }
 
-/// Connections that run: by the id of their outbox, through which their tasks are woken.
+/// The open connections, keyed by outbox id. A connection's task is woken through its outbox.
 #[derive(Default)]
 struct Live {
     connections: FxHashMap<u64, Arc<Outbox>>,
@@ -135,7 +162,8 @@ impl Shared {
         self.stopping.load(SeqCst)
     }
 
-    /// What one connection may use for reading, in bytes: a quarter of the publish buffer, shared by all of them.
+    /// The read buffer size, in bytes, that one connection may use. All connections share a quarter of the publish
+    /// buffer.
     fn block_share(&self) -> usize {
         let connections = self.counters.read().active.max(1) as usize;
         self.broker.config().max_publish_buffer_bytes / 4 / connections

@@ -1,4 +1,4 @@
-//! Accepting connections, spreading them over the shards' threads, and stopping.
+//! Accepts connections, distributes them over the shard threads, and shuts the listener down.
 
 use std::future::poll_fn;
 use std::io;
@@ -23,20 +23,21 @@ use super::stream::Stream;
 use super::turnstile::Toll;
 use super::{NativeConfig, NativeStats, Shared};
 
-/// After `accept` failed (too many open files, mostly): time for connections to end.
+/// Delay after a failed `accept`. The usual cause is too many open files, and the delay lets other connections close.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Sockets that were accepted and wait for their threads. Further ones wait in the system, and take no descriptor.
+/// Maximum number of accepted sockets per port that wait for their shard thread. Further connections wait in the
+/// kernel's backlog, where they use no file descriptor.
 const MAX_QUEUED: usize = 64;
 
-/// A port that listens already, and does not block.
+/// A bound, non-blocking listening socket and its TLS configuration.
 pub struct Port {
     pub listener: std::net::TcpListener,
-    /// `None`: clear text.
+    /// `None` means plaintext.
     pub tls: Option<ServerTls>,
 }
 
-/// A listening door of the binary protocol. [`Self::stop`] it before the broker.
+/// A running listener for Pulsar's binary protocol. Call [`Self::stop`] before shutting down the broker.
 pub struct NativeDoor {
     shared: Arc<Shared>,
     local_addresses: Vec<SocketAddr>,
@@ -44,9 +45,9 @@ pub struct NativeDoor {
 }
 
 impl NativeDoor {
-    /// Binds every address; connections are served from now on, on the threads of the broker's shards.
+    /// Binds every address, without TLS, and starts serving connections on the broker's shard threads.
     ///
-    /// To be called on a runtime with I/O and time: it accepts.
+    /// The accept tasks run on the calling runtime, which must have I/O and time enabled.
     pub async fn listen(broker: Broker, config: NativeConfig, addresses: &[SocketAddr]) -> io::Result<Self> {
         let mut listeners = Vec::new();
         for address in addresses {
@@ -55,7 +56,8 @@ impl NativeDoor {
         Self::serve_on(broker, config, listeners)
     }
 
-    /// The same on ports that are there: a process takes them before it opens its storage.
+    /// Like [`Self::listen`], but on sockets that are already bound. A process binds its ports before it opens its
+    /// storage.
     pub fn serve(broker: Broker, config: NativeConfig, ports: Vec<Port>) -> io::Result<Self> {
         let listeners = ports.into_iter().map(|Port { listener, tls }| Ok((TcpListener::from_std(listener)?, tls)));
         Self::serve_on(broker, config, listeners.collect::<io::Result<_>>()?)
@@ -83,38 +85,40 @@ impl NativeDoor {
         Ok(Self { shared, local_addresses, acceptors })
     }
 
-    /// Where it listens, in the order of the addresses asked for.
+    /// The bound addresses, in the order in which the addresses or ports were given.
     pub fn local_addresses(&self) -> &[SocketAddr] {
         &self.local_addresses
     }
 
+    /// A snapshot of the listener's counters.
     pub fn stats(&self) -> NativeStats {
         self.shared.counters.read()
     }
 
-    /// Bytes of messages that were read and are not durable yet.
+    /// Bytes of published messages that have been read but are not yet durable.
     pub fn publish_buffer_bytes(&self) -> usize {
         self.shared.budget.used_bytes()
     }
 
-    /// A handle for metrics, which outlives the door.
+    /// Returns a function that reads the listener's counters, for metrics. It stays valid after the listener has
+    /// stopped.
     pub fn stats_source(&self) -> impl Fn() -> NativeStats + Send + Sync + Clone + 'static {
         let shared = Arc::clone(&self.shared);
         move || shared.counters.read()
     }
 
-    /// Takes no more connections, ends those that are open, and returns when all have ended.
+    /// Stops accepting, closes the open connections gracefully, and returns when all of them have closed.
     pub async fn stop(mut self) {
         for acceptor in &self.acceptors {
             acceptor.abort();
         }
         for acceptor in self.acceptors.drain(..) {
-            // Its only other end is a panic, which was reported by its thread.
+            // The task ends only by this abort or by a panic, which its thread has already reported.
             let _ = acceptor.await;
         }
         self.shared.stopping.store(true, SeqCst);
         loop {
-            // Whoever registers after this look sees `stopping` in its first turn.
+            // A connection that registers after this check sees `stopping` in its first loop iteration.
             let open = {
                 let live = self.shared.live.lock();
                 live.connections.values().for_each(|outbox| outbox.wake());
@@ -137,7 +141,7 @@ impl Drop for NativeDoor {
     }
 }
 
-/// What becomes of those who come to one port.
+/// The state that one port's accept task needs to set up new connections.
 struct Arrivals {
     tls: Option<ServerTls>,
     shared: Arc<Shared>,
@@ -163,7 +167,8 @@ async fn accept(listener: TcpListener, arrivals: Arrivals) {
 }
 
 impl Arrivals {
-    /// Moves the socket to the thread of its shard. `place`: among those that it has not looked at.
+    /// Moves an accepted socket to the next shard's thread. `queue_permit` is held until that thread starts working on
+    /// the socket.
     fn hand_over(&self, stream: TcpStream, remote: SocketAddr, place: OwnedSemaphorePermit) -> io::Result<()> {
         let shard = self.next_shard.fetch_add(1, SeqCst) % self.shared.broker.shards();
         stream.set_nodelay(true)?;
@@ -184,22 +189,22 @@ impl Arrivals {
             };
             let stream = match (tls, refused) {
                 (None, _) => Stream::Clear(stream),
-                // Handshakes of those who are sent away anyway would be work and memory without a limit.
+                // TLS handshakes for connections that are refused anyway would cost unbounded CPU and memory.
                 (Some(_), Some(refused)) => return debug!(%remote, %refused, "connection closed before TLS"),
                 (Some(tls), None) => {
                     let replaced = poll_fn(|cx| seat.as_mut().map_or(Poll::Pending, |seat| seat.poll_replaced(cx)));
-                    // Who has to go comes first; nothing is lost with half a handshake.
+                    // Eviction takes priority. Nothing is lost by dropping an unfinished handshake.
                     let secured = tokio::select! {
                         biased;
-                        () = replaced => return debug!(%remote, "connection closed: its place was needed"),
+                        () = replaced => return debug!(%remote, "connection closed: evicted during the TLS handshake because a connection limit was reached"),
                         secured = turnstile.in_turns(Toll::Handshake, Stream::secured(stream, &tls)) => secured,
                     };
                     match secured {
                         Ok(stream) => stream,
                         Err(error) if tls::is_clear_text(&error) => {
-                            return info!(%remote, "connection closed: this port is for TLS only, and the client speaks without");
+                            return info!(%remote, "connection closed: this port is for TLS only, but the client sent plaintext");
                         }
-                        Err(error) => return info!(%remote, %error, "connection closed: no TLS came about"),
+                        Err(error) => return info!(%remote, %error, "connection closed: TLS handshake failed"),
                     }
                 }
             };

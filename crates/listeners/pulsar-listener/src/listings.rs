@@ -1,12 +1,13 @@
-//! Who was told which topics there are, and since when.
+//! Records when each client received topic lists, to decide where its pattern consumers start on new topics.
 //!
-//! A consumer of a pattern subscribes to a topic that came later as to any other, and asks for its end: what was sent before
-//! it had heard of the topic would be lost. Clients do not say that they follow a pattern, but they ask for lists, and of
-//! what came after its first list a client wants everything. A list that was given too long ago counts for nothing: who
-//! starts a second consumer then means the end.
+//! A pattern consumer subscribes to a newly created topic as it would to any other, and asks for the latest position.
+//! It would lose the messages published before it discovered the topic. Clients do not say that a consumer follows a
+//! pattern, but they do request topic lists, so the broker assumes that a client wants all messages of a topic created
+//! after its first list. A list that is too old is ignored: a client that starts a second consumer that much later does
+//! mean the latest position.
 //!
-//! It is the first list that counts, not the one before the last: a list does not tell for which of the client's patterns it
-//! is, and a topic that a consumer could not subscribe to it tries again after the next list.
+//! The reference is the client's first list, not its previous one, for two reasons. A list request does not say which
+//! of the client's patterns it is for, and a consumer that failed to subscribe to a topic retries after the next list.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,20 +17,21 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use pulsar_proto::NamespaceName;
 
-/// Clients that are not told of new topics ask once a minute, unless they are set otherwise.
+/// The maximum age that a first list can count for. Clients without a topic list watcher poll once a minute by default.
 const LONGEST_PERIOD_MS: u64 = 5 * 60 * 1000;
 
-/// A list that was not asked for here (but of another broker, over HTTP, on a connection that is lost) is at most so old.
+/// The maximum assumed age of a list that this listener has no record of, because it was requested from another broker,
+/// over HTTP, or on a connection that has closed.
 const UNSEEN_MS: u64 = 90_000;
 
-/// How long after a list a client subscribes to what is new on it.
+/// The time after receiving a list within which a client subscribes to the new topics on it.
 const SOON_MS: u64 = 5000;
 
-/// Of one connection. What it lists beyond is not remembered.
+/// Maximum number of namespaces recorded per connection. Lists of further namespaces are not recorded.
 const MAX_NAMESPACES: usize = 100;
 
-/// One connection of a client. Its others are known by the same host and library: a client may list on one connection and
-/// subscribe on another.
+/// One connection of a client. Connections with the same host and library count as one client, because a client may
+/// list topics on one connection and subscribe on another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Asker {
     pub(super) connection: u64,
@@ -38,21 +40,23 @@ pub(super) struct Asker {
     pub(super) library: Arc<str>,
 }
 
-/// Why a consumer is taken for one of a pattern.
+/// The evidence that a subscribe request comes from a pattern consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sign {
-    /// It wants a topic only if that exists, and its library says so only of topics that it was told of.
+    /// The request disables topic auto-creation, which this client library does only for topics that it discovered in a
+    /// list.
     Sure,
-    /// It may as well be one of several topics that its user has named. Without lists it is.
+    /// The request could also come from a consumer of several explicitly named topics. It counts as one if the client
+    /// has requested no list.
     Perhaps,
-    /// Nothing, unless it comes right after a list that has the topic.
+    /// There is no evidence, unless the request comes right after a list that contains the topic.
     AfterList,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Listings(Mutex<BTreeMap<Client, Vec<Listing>>>);
 
-/// Host and library.
+/// A client, identified by its host and library version.
 type Client = (IpAddr, Arc<str>);
 
 impl Asker {
@@ -65,15 +69,17 @@ impl Asker {
 struct Listing {
     connection: u64,
     namespace: NamespaceName,
-    /// What is older was on its first list.
+    /// Time of the first list. Topics created earlier were on that list.
     first_ms: u64,
-    /// `None`: it has consumers that may be those of a pattern, and no list from here.
+    /// Time of the latest list. `None` if the connection has possible pattern consumers but has received no list from
+    /// this listener.
     last_ms: Option<u64>,
 }
 
 /// All times are Unix milliseconds.
 impl Listings {
-    /// The client gets a list of topics, or a change of one. `is_first`: as far as it says, it had none before.
+    /// Records that the client receives a topic list, or an update to one. `is_first` means that the request shows no
+    /// sign of an earlier list.
     pub(super) fn told(&self, asker: &Asker, namespace: &NamespaceName, is_first: bool, now_ms: u64) {
         let first_ms = if is_first { now_ms } else { now_ms.saturating_sub(LONGEST_PERIOD_MS) };
         let mut clients = self.0.lock();
@@ -85,8 +91,8 @@ impl Listings {
         }
     }
 
-    /// When topics came into being that a consumer of a pattern had not heard of as soon as they were there; `None`: it is taken
-    /// for a consumer of its very topic.
+    /// Returns the range of creation times of the topics that a pattern consumer may have discovered late. `None` means
+    /// that the consumer is treated as an ordinary single-topic consumer.
     pub(super) fn unheard_of(
         &self,
         asker: &Asker,
@@ -98,7 +104,7 @@ impl Listings {
         let listings = clients.get(&asker.client()).map_or(&[][..], Vec::as_slice);
         let of_namespace = || listings.iter().filter(|listing| listing.namespace == *namespace);
         let own = of_namespace().find(|listing| listing.connection == asker.connection);
-        // Who subscribes has just been given a list.
+        // A client that subscribes has just received a list, so the most recent list is probably its own.
         let latest = of_namespace().max_by_key(|listing| listing.last_ms);
         let first_ms = own.or(latest).map(|listing| listing.first_ms.max(now_ms.saturating_sub(LONGEST_PERIOD_MS)));
         let last_ms = latest.and_then(|listing| listing.last_ms);
@@ -151,10 +157,16 @@ mod tests {
 
     const HALF_MINUTE: u64 = 30_000;
 
-    /// Times are half minutes. `l1@5`: a client without a list gets one on connection 1 at 5; `L1@5`: one that has an older one; `x1`: the connection
-    /// is closed; `s2@7`: a consumer of a pattern subscribes on connection 2, `p2@7`: one that may be none, `a2@7`: one that shows
-    /// nothing. Seen: of which time topics are new to it, or `-`.
-    /// Connections from 10 on are those of another library.
+    /// Runs a script whose times are in half minutes.
+    ///
+    /// - `l1@5`: a client gets its first list on connection 1 at time 5. `L1@5`: the same for a client that has an
+    ///   older list.
+    /// - `x1`: connection 1 closes.
+    /// - `s2@7`, `p2@7`, `a2@7`: a consumer subscribes on connection 2 at time 7, with the hint `Sure`, `Perhaps` or
+    ///   `AfterList`.
+    ///
+    /// `expected` has one word per subscription: the creation times of the topics that are new to it, or `-` for none.
+    /// Connections 10 and above use a different client library.
     fn check(input: &str, expected: &str) {
         let listings = Listings::default();
         let namespace = NamespaceName::parse("public/default").unwrap();
@@ -199,16 +211,16 @@ mod tests {
     fn what_came_after_the_first_list_is_new() {
         check("l1@10 s1@10", "10");
         check("l1@10 l1@11 s1@11 l1@12 s1@12 p1@12", "10 10 10");
-        // Not for ever.
+        // The age of the first list is capped.
         check("l1@10 l1@30 s1@30", "20");
-        // It came back with the list that it had.
+        // The client reconnected with a list that it already had.
         check("L1@30 s1@30", "20");
     }
 
     #[test]
     fn a_client_may_list_on_one_connection_and_subscribe_on_another() {
         check("l1@10 l1@11 s2@11 p2@11", "10 10");
-        // Of two clients that cannot be told apart it is the one that has asked last.
+        // If two clients are indistinguishable, the one that listed most recently is used.
         check("l1@10 l3@12 s4@12 l1@13 s2@13", "12 10");
         check("l1@10 l11@12 s12@12 s2@13", "12 10");
         check("l1@10 x1 l2@12 s3@12", "12");
@@ -222,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_topic_is_new_to_each_pattern_of_a_client() {
-        // Of two that ask in turn, both want what came at 11.
+        // Two patterns list one after the other, and both must treat a topic created at 11 as new.
         check("l1@10 l1@10 l1@12 a1@12 p1@12 l1@13 a1@13 p1@13", "10..12 10 10..13 10");
     }
 
@@ -230,7 +242,7 @@ mod tests {
     fn lists_may_come_from_elsewhere() {
         check("s1@10 s1@11", "7 7");
         check("p1@10 p1@11", "- -");
-        // After a lost connection consumers are back before the next list is asked for.
+        // After a lost connection, consumers reconnect before the client requests the next list.
         check("l1@10 x1 s2@12 l2@13 s2@13", "9 9");
         check("l1@10 x1 p2@12 l2@14 p2@14", "- 12");
         check("l1@10 x1 p2@12 l3@14 p2@14", "- 12");

@@ -1,4 +1,4 @@
-//! Whether a peer is still there, when somebody else wants the name of one of its producers.
+//! Checks whether a peer is still alive when another client wants its producer name or its place on a subscription.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Sleep, sleep};
 
-/// Those who want to know, and until when the peer may answer.
+/// The pending liveness probes of a connection, and the deadline for the peer's answer.
 #[derive(Default)]
 pub(super) struct Liveness {
     waiting: Vec<oneshot::Sender<()>>,
@@ -19,17 +19,17 @@ impl Liveness {
         !self.waiting.is_empty()
     }
 
-    /// The peer has been asked for these, or is being asked for others already.
+    /// Adds probes for which the peer has been pinged. If a check is already in progress, they share its deadline.
     pub(super) fn ask(&mut self, mut probes: Vec<oneshot::Sender<()>>, limit: Duration) {
         self.waiting.append(&mut probes);
         self.deadline.get_or_insert_with(|| Box::pin(sleep(limit)));
     }
 
-    /// The peer has said something, or cannot be blamed for its silence.
+    /// Reports to all probes that the peer is alive: it has sent something, or its silence is not its fault.
     pub(super) fn heard(&mut self) {
         self.deadline = None;
         for probe in self.waiting.drain(..) {
-            // Who no longer waits needs no answer.
+            // A probe whose receiver is gone needs no answer.
             let _ = probe.send(());
         }
     }

@@ -1,8 +1,10 @@
-//! On which thread a connection lives.
+//! Decides which shard thread serves a connection.
 //!
-//! Connections are dealt out to the shards' threads in turn. Each hop between the thread of a connection and that of its topic wakes
-//! one of them, which at moderate rates costs more than the message. So a lively connection whose topics all belong to one shard moves in
-//! with it while that has time to spare, and goes home when it has none: one topic can keep several cores busy.
+//! New connections are assigned to the shard threads round-robin, and that thread is the connection's *home*. Each hop
+//! between a connection's thread and its topic's thread wakes one of them, which at moderate rates costs more than
+//! handling the message. So an active connection whose topics all belong to one shard moves to that shard's thread
+//! while the thread has spare capacity. It returns home when the thread is busy, so that one topic can still use
+//! several cores.
 
 use std::time::Duration;
 
@@ -11,31 +13,32 @@ use broker::door::since_start;
 use super::connection::Connection;
 use super::resources::{ConsumerSlot, ProducerSlot};
 
-/// Turns of a connection between two looks.
+/// Number of loop iterations between two checks of whether a connection should move.
 const LOOK_EVERY: u32 = 128;
 
-/// A connection with more producers and consumers stays where it is dealt.
+/// A connection with more producers and consumers than this stays on its home thread.
 const MAX_PARTS: usize = 64;
 
-/// What a thread has to do is measured over at least so much time.
+/// Minimum interval over which the load of a thread is measured.
 const WINDOW: Duration = Duration::from_millis(50);
 
-/// Parts of its time. Far enough apart for a guest that brings as much work again.
+/// Load thresholds, as fractions of a thread's time. They are far enough apart for an incoming connection that doubles
+/// the load.
 const TAKES_GUESTS_BELOW: f64 = 0.35;
 const SENDS_HOME_ABOVE: f64 = 0.8;
 
-/// Of one thread.
+/// CPU load of one shard thread, averaged over at least [`WINDOW`].
 #[derive(Default)]
 pub(super) struct Load {
     since: Duration,
     busy_before: Duration,
     part: f64,
-    /// Somebody has come, of whose work `part` knows nothing.
+    /// Whether a connection has moved in whose work `utilization` does not include yet.
     has_newcomer: bool,
 }
 
 impl Load {
-    /// `busy`: since the thread began.
+    /// Updates the load if a full window has passed. `busy` is the thread's total busy time since it started.
     fn measure(&mut self, now: Duration, busy: Duration) {
         let passed = now.saturating_sub(self.since);
         if passed >= WINDOW {
@@ -49,12 +52,12 @@ impl Load {
     }
 }
 
-/// Of one connection.
+/// The home shard and the current shard of one connection.
 pub(super) struct Lodging {
     home: usize,
     shard: usize,
     turns: u32,
-    /// Not twice in one keepalive interval, which begins anew with each move.
+    /// Limits a connection to leaving home once per keepalive interval. Each move restarts that interval.
     has_left_home: bool,
 }
 
@@ -63,17 +66,18 @@ impl Lodging {
         Self { home, shard: home, turns: 0, has_left_home: false }
     }
 
-    /// Where it lives now.
+    /// The shard whose thread currently serves the connection.
     pub(super) fn shard(&self) -> usize {
         self.shard
     }
 
-    /// To be called once per keepalive interval.
+    /// Allows the connection to leave home again. Call it once per keepalive interval.
     pub(super) fn tick(&mut self) {
         self.has_left_home = false;
     }
 
-    /// Where it moves now. `topics`: the shard that has all its topics, if one does.
+    /// Returns the shard that the connection moves to, or `None` if it stays. `topics` is the shard that owns all of
+    /// the connection's topics, if there is one, with its load.
     fn choose(&mut self, topics: Option<(usize, &mut Load)>) -> Option<usize> {
         let is_guest = self.shard != self.home;
         self.shard = match topics {
@@ -88,7 +92,7 @@ impl Lodging {
 }
 
 impl Connection {
-    /// To be called once a turn: the shard on whose thread it is to go on, if not on this one.
+    /// Returns the shard to whose thread the connection should move, if any. Call it once per loop iteration.
     pub(super) fn better_thread(&mut self) -> Option<usize> {
         self.lodging.turns = (self.lodging.turns + 1) % LOOK_EVERY;
         if self.lodging.turns > 0 || !self.has_parts() {
@@ -121,7 +125,9 @@ impl Connection {
 mod tests {
     use super::*;
 
-    /// At home on 0. `1:30`: its topics are on shard 1, which is 30 % busy; `*`: they are spread; `t`: a keepalive interval ends.
+    /// Runs a connection whose home is shard 0 through a series of checks. `1:30` means that its topics are on shard 1,
+    /// which is 30% busy, `*` that they are on several shards, and `t` that a keepalive interval ends. `expected` lists
+    /// the shards that it moves to.
     #[track_caller]
     fn check(looks: &str, expected: &[usize]) {
         let (mut lodging, mut moves) = (Lodging::new(0), Vec::new());

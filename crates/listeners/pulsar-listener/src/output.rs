@@ -1,4 +1,5 @@
-//! What a connection has still to write: encoded commands in one buffer, large payloads as slices between them.
+//! The write buffer of a connection: encoded commands in one buffer, interleaved with large payloads that are not
+//! copied.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -6,27 +7,29 @@ use std::io::IoSlice;
 use broker::door::unpinned;
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Payloads up to this size are copied behind their command: below it, a copy costs less than two more slices in a
-/// vectored write (building and importing them is some 50 ns, about what 512 bytes cost to copy).
+/// Payloads up to this size are copied after their command. For them a copy is cheaper than two more slices in a
+/// vectored write, which cost about 50 ns to build and import, as much as copying 512 bytes.
 const COPY_LIMIT: usize = 512;
 
-/// Memory for commands that is kept while there is nothing to write.
+/// Maximum capacity, in bytes, that the command buffer retains while it is empty.
 const KEPT_WHEN_EMPTY: usize = 16 * 1024;
 
-/// How many slices one vectored write carries.
+/// Maximum number of slices in one vectored write.
 pub(super) const MAX_SLICES: usize = 64;
 
+/// The bytes that are waiting to be written to the socket.
+///
 /// Invariant: `head` holds exactly the bytes counted by `parts[..].head` and `tail`, in this order.
 #[derive(Debug, Default)]
 pub(super) struct Output {
     head: BytesMut,
     parts: VecDeque<Part>,
-    /// Bytes of `head` behind the last part.
+    /// Number of bytes in `head` that follow the last part.
     tail: usize,
     len: usize,
 }
 
-/// Encoded commands followed by one payload that stays where it is.
+/// `head` bytes of encoded commands, followed by one payload that is not copied.
 #[derive(Debug)]
 struct Part {
     head: usize,
@@ -34,7 +37,7 @@ struct Part {
 }
 
 impl Output {
-    /// Bytes to be written.
+    /// Number of bytes waiting to be written.
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -89,7 +92,7 @@ impl Output {
         }
     }
 
-    /// Forgets `written` bytes.
+    /// Discards the first `written` bytes, which the socket has accepted.
     pub(super) fn advance(&mut self, mut written: usize) {
         self.len -= written;
         while let Some(part) = self.parts.front_mut() {
@@ -112,7 +115,7 @@ impl Output {
         }
     }
 
-    /// Gives back the memory kept for the next commands; only useful for a connection that has fallen silent.
+    /// Frees the buffers if they are empty. This is only useful for a connection that has become idle.
     pub(super) fn release_memory(&mut self) {
         if self.is_empty() {
             *self = Self::default();
@@ -127,7 +130,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Whatever is put in comes out, in any portions the socket takes.
+        /// The output equals the input, however the socket splits the writes.
         #[test]
         fn comes_out_as_it_went_in(
             pieces in prop::collection::vec((any::<bool>(), 0usize..1500), 0..200),

@@ -1,4 +1,4 @@
-//! The answers of the protocol, and what of the broker's own words each of them stands for.
+//! Builds protocol responses, and maps the broker's results and error kinds to wire codes.
 
 use broker::door::{
     BrokerError, BrokerErrorKind, ConsumerSnapshot, CoordinatorError, LastMessageId, Lookup, Position, ProducerCreated,
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use pulsar_proto::proto::{self, CommandError, CommandSuccess, ServerError};
 use pulsar_proto::{Command, NO_REQUEST};
 
-/// The code a client is told; it decides whether the client retries, looks up again or gives up.
+/// Maps a broker error to its wire code, from which the client decides whether to retry, look up again or give up.
 pub(super) fn server_error(kind: BrokerErrorKind) -> ServerError {
     match kind {
         BrokerErrorKind::Unknown => ServerError::UnknownError,
@@ -30,7 +30,7 @@ pub(super) fn server_error(kind: BrokerErrorKind) -> ServerError {
         BrokerErrorKind::ProducerFenced => ServerError::ProducerFenced,
         BrokerErrorKind::TransactionConflict => ServerError::TransactionConflict,
         BrokerErrorKind::Unauthorized => ServerError::AuthorizationError,
-        // A missing tenant or namespace is a missing topic to a client.
+        // Clients see a missing tenant or namespace as a missing topic.
         BrokerErrorKind::TopicNotFound | BrokerErrorKind::NotFound => ServerError::TopicNotFound,
         BrokerErrorKind::PreconditionFailed | BrokerErrorKind::InvalidArgument => ServerError::NotAllowedError,
         BrokerErrorKind::AlreadyExists => ServerError::MetadataError,
@@ -49,7 +49,7 @@ pub(super) fn success(request_id: u64) -> Command {
     CommandSuccess { request_id, schema: None }.into()
 }
 
-/// SUCCESS or ERROR.
+/// Builds SUCCESS or ERROR, depending on `result`.
 pub(super) fn outcome(request_id: u64, result: Result<(), BrokerError>) -> Command {
     match result {
         Ok(()) => success(request_id),
@@ -57,7 +57,8 @@ pub(super) fn outcome(request_id: u64, result: Result<(), BrokerError>) -> Comma
     }
 }
 
-/// The answer to everything about transactions while there are none. The text is the original's, to the letter.
+/// The response to transaction commands while transactions are disabled. The text is exactly Pulsar's, including the
+/// doubled word.
 pub(super) fn no_transactions(request_id: u64) -> Command {
     error(request_id, ServerError::NotAllowedError, NO_TRANSACTIONS)
 }
@@ -66,7 +67,8 @@ pub(super) const NO_TRANSACTIONS: &str = "Transaction manager is not not enabled
 
 pub(super) type Refused = Option<(ServerError, String)>;
 
-/// Why a coordinator does not do something. By the code clients decide whether they look it up again.
+/// Maps a coordinator's error to a wire code and message. Clients use the code to decide whether to look the
+/// coordinator up again.
 pub(super) fn transaction_error(result: &Result<TxnId, CoordinatorError>) -> Refused {
     let error = result.as_ref().err()?;
     let code = match error {
@@ -82,7 +84,7 @@ pub(super) fn transaction_error(result: &Result<TxnId, CoordinatorError>) -> Ref
 
 pub(super) fn coordinator_connected(request_id: u64, result: Result<(), BrokerError>) -> Command {
     let refused = result.err().map(|reason| match reason.kind {
-        // Clients look for it again.
+        // This code makes clients look the coordinator up again.
         BrokerErrorKind::NotFound | BrokerErrorKind::ServiceNotReady => {
             (ServerError::TransactionCoordinatorNotFound, reason.message)
         }
@@ -177,12 +179,13 @@ pub(super) fn producer_success(request_id: u64, created: &ProducerCreated) -> Co
     })
 }
 
-/// Eight bytes, or none for messages without a schema.
+/// Encodes a schema version as eight big-endian bytes, or as no bytes if there is no schema.
 pub(super) fn schema_version(version: Option<i64>) -> Bytes {
     version.map_or_else(Bytes::new, |version| Bytes::copy_from_slice(&version.to_be_bytes()))
 }
 
-/// The producer waits for its turn; the same request is answered again when that has come.
+/// Tells a producer that it is waiting for exclusive access. The same request is answered a second time when access is
+/// granted.
 pub(super) fn producer_queued(request_id: u64, name: String) -> Command {
     Command::ProducerSuccess(proto::CommandProducerSuccess {
         request_id,
@@ -194,7 +197,8 @@ pub(super) fn producer_queued(request_id: u64, name: String) -> Command {
     })
 }
 
-/// `standalone`: clients reach every topic through the address they used, whatever this broker believes its own to be.
+/// Builds a lookup response. With `standalone`, clients reach every topic through the address that they connected to,
+/// regardless of the broker's advertised address.
 pub(super) fn lookup(request_id: u64, standalone: bool, result: Result<Lookup, BrokerError>) -> Command {
     use proto::command_lookup_topic_response::LookupType;
     let mut response = proto::CommandLookupTopicResponse { request_id, ..Default::default() };
@@ -245,7 +249,8 @@ pub(super) fn partitions_failed(request_id: u64, error: ServerError, message: St
     })
 }
 
-/// `known_hash`: what the client holds. The list is left out when it would not change.
+/// Builds a topic list response. The list is omitted if its hash equals `known_hash`, the hash of the list that the
+/// client already has.
 pub(super) fn topics(
     request_id: u64,
     known_hash: Option<&str>,
@@ -271,7 +276,7 @@ pub(super) fn topics(
     }
 }
 
-/// The list is left out when the client holds it already.
+/// Confirms a topic list watcher. The list is omitted if the client already has it.
 pub(super) fn watching(request_id: u64, watcher_id: u64, known_hash: Option<&str>, mut topic: Vec<String>) -> Command {
     let topics_hash = pulsar_proto::topics_hash::topics_hash(&topic);
     if known_hash == Some(topics_hash.as_str()) {
@@ -280,7 +285,7 @@ pub(super) fn watching(request_id: u64, watcher_id: u64, known_hash: Option<&str
     Command::WatchTopicListSuccess(proto::CommandWatchTopicListSuccess { request_id, watcher_id, topic, topics_hash })
 }
 
-/// `topics`: all that match now.
+/// Builds an update for a topic list watcher. `topics` holds all topics that match after the change.
 pub(super) fn topics_changed(watcher_id: u64, change: TopicListChange, topics: &[&str]) -> Command {
     Command::WatchTopicUpdate(proto::CommandWatchTopicUpdate {
         watcher_id,
@@ -318,7 +323,7 @@ pub(super) fn consumer_stats(request_id: u64, result: Result<ConsumerSnapshot, B
         msg_throughput_out: Some(stats.msg_throughput_out),
         msg_rate_redeliver: Some(stats.msg_rate_redeliver),
         consumer_name: Some(stats.consumer_name),
-        // Negative when the last batch was larger than what was left; the field has no sign.
+        // The value is negative if the last batch exceeded the remaining permits, but the wire field is unsigned.
         available_permits: Some(stats.available_permits as u64),
         unacked_messages: Some(stats.unacked_messages),
         blocked_consumer_on_unacked_msgs: Some(stats.blocked_consumer_on_unacked_msgs),
@@ -368,7 +373,7 @@ pub(super) fn ack_response(consumer_id: u64, request_id: u64, error: Option<(Ser
     })
 }
 
-/// The broker closes a producer by itself.
+/// Builds a broker-initiated CLOSE_PRODUCER. `owner` is the topic's new broker, if it is known.
 pub(super) fn close_producer(producer_id: u64, owner: Option<Lookup>) -> Command {
     let (assigned, assigned_tls) = owner.map(|owner| (owner.service_url, owner.service_url_tls)).unzip();
     Command::CloseProducer(proto::CommandCloseProducer {
@@ -379,7 +384,8 @@ pub(super) fn close_producer(producer_id: u64, owner: Option<Lookup>) -> Command
     })
 }
 
-/// The broker closes a consumer by itself. `assigned`: where the topic is, if that is certain, in clear text and with TLS.
+/// Builds a broker-initiated CLOSE_CONSUMER. `assigned` holds the plaintext and TLS URLs of the topic's broker, if it
+/// is known for certain.
 pub(super) fn close_consumer(consumer_id: u64, assigned: Option<(String, Option<String>)>) -> Command {
     let (assigned, assigned_tls) = assigned.unzip();
     Command::CloseConsumer(proto::CommandCloseConsumer {
@@ -390,12 +396,12 @@ pub(super) fn close_consumer(consumer_id: u64, assigned: Option<(String, Option<
     })
 }
 
-/// Ids are signed inside and unsigned on the wire: -1 is 2^64-1 there.
+/// Converts a position to wire ids. Ids are signed in the broker and unsigned on the wire, where -1 is 2^64-1.
 pub(super) fn wire_ids(position: Position) -> (u64, u64) {
     (position.ledger.0 as u64, position.entry.0 as u64)
 }
 
-/// The position of an id on the wire; see [`wire_ids`].
+/// Converts wire ids to a position; see [`wire_ids`].
 pub(super) fn position(ledger_id: u64, entry_id: u64) -> Position {
     Position::new(ledger_id as i64, entry_id as i64)
 }

@@ -1,4 +1,5 @@
-//! The producers and consumers of one connection, by the ids the client chose.
+//! The producers and consumers of one connection, keyed by the ids that the client chose, and the handling of completed
+//! requests.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -15,18 +16,19 @@ use super::credentials::{NotLetIn, Proved};
 use super::replies;
 use super::rights::Guest;
 
-/// Tells apart two requests for the same id, the first of which the client has given up.
+/// Distinguishes two requests for the same producer or consumer id, when the client has abandoned the first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Attempt(u64);
 
 pub(super) enum ProducerSlot {
-    /// Dropping it gives up the request: the producer may have to wait for its turn without end.
+    /// The producer is being created. Dropping this slot cancels the request, which may otherwise wait for exclusive
+    /// access indefinitely.
     Opening {
         attempt: Attempt,
         _wanted: oneshot::Sender<()>,
     },
     Open(OpenProducer),
-    /// The client has closed it; its publishes are still being answered.
+    /// The producer is closing, and its pending publishes are still being answered.
     Closing(Closing),
 }
 
@@ -36,7 +38,7 @@ pub(super) struct OpenProducer {
     pub(super) in_flight: InFlight,
 }
 
-/// What a publish under way takes beside its message, in all the queues it passes.
+/// Bytes that a pending publish uses in addition to its payload, summed over all queues that it passes through.
 pub(super) const PUBLISH_OVERHEAD: usize = 512;
 
 impl OpenProducer {
@@ -50,14 +52,14 @@ impl OpenProducer {
 #[derive(Default)]
 pub(super) struct Closing {
     pub(super) in_flight: InFlight,
-    /// To be said once nothing is in flight: the broker is done with the producer.
+    /// The command to send once no publish is in flight. It is set when the broker has finished closing the producer.
     pub(super) closed: Option<Command>,
 }
 
-/// Sizes of the publishes that are not answered yet. They are answered in order.
+/// Sizes of a producer's unanswered publishes. Publishes are answered in order.
 #[derive(Default)]
 pub(super) struct InFlight {
-    /// They go to a non-persistent topic.
+    /// Whether the producer's topic is non-persistent.
     is_non_persistent: bool,
     sizes: VecDeque<u32>,
     bytes: usize,
@@ -71,10 +73,11 @@ pub(super) enum ConsumerSlot {
 #[derive(Default)]
 pub(super) struct Producers {
     pub(super) slots: FxHashMap<u64, ProducerSlot>,
-    /// Closed by the broker in this keepalive interval or the one before: SENDs may still be on their way.
+    /// Producers that the broker closed in this keepalive interval or the previous one. SEND commands for them may
+    /// still arrive.
     closed_recently: [BTreeSet<u64>; 2],
     attempts: u64,
-    /// Publishes to non-persistent topics that are not answered yet.
+    /// Number of unanswered publishes to non-persistent topics.
     pub(super) non_persistent: usize,
 }
 
@@ -82,14 +85,14 @@ pub(super) struct Producers {
 pub(super) struct Consumers {
     pub(super) slots: FxHashMap<u64, ConsumerSlot>,
     attempts: u64,
-    /// Names that belong to consumers of patterns: such a one has the same name on all its topics.
+    /// Names of known pattern consumers. A pattern consumer uses the same name on all of its topics.
     of_patterns: BTreeSet<String>,
 }
 
-/// Of one connection; more are not remembered.
+/// Maximum number of pattern consumer names that are remembered per connection.
 const MAX_PATTERNS: usize = 1000;
 
-/// What a request of this connection came to.
+/// The result of an asynchronous request of this connection.
 pub(super) enum Done {
     Answer(Command),
     ProducerOpened {
@@ -98,36 +101,37 @@ pub(super) enum Done {
         attempt: Attempt,
         result: Result<(ProducerHandle, ProducerCreated), BrokerError>,
     },
-    /// It has to wait for its turn.
+    /// The producer has to wait for exclusive access.
     ProducerQueued {
         producer_id: u64,
         request_id: u64,
         attempt: Attempt,
         name: String,
     },
-    /// A watcher of topics that is not closed has something to say; the receiver resolves when it is closed.
+    /// An open topic list watcher has produced an event. The receiver resolves when the watcher is closed.
     Watched(Box<Watched>, oneshot::Receiver<()>),
-    /// Nobody has the coordinator of transactions that was looked up.
+    /// The lookup of a transaction coordinator failed because no broker runs it.
     NoCoordinator {
         request_id: u64,
         error: BrokerError,
     },
-    /// It is known who has shown credentials.
+    /// Authentication has finished, successfully or not.
     Proved(Box<Result<Proved, NotLetIn>>),
-    /// Nobody needs an answer.
+    /// No response is needed.
     Nothing,
     ProducerClosed {
         producer_id: u64,
         answer: Command,
     },
-    /// Its topic has closed it, which its client does not know yet, and is served there now.
+    /// The topic closed the producer and is now served by the broker `to`. The client has not been notified yet.
     ProducerMoved {
         producer_id: u64,
         to: Option<Lookup>,
     },
-    /// Somebody may have lost a right.
+    /// Permissions may have changed and must be checked again.
     RightsChanged,
-    /// They may not be here any more: with the request that brought each, and what he is to hear.
+    /// Producers, consumers and watchers that have lost their permission, each with the id of the request that opened
+    /// it and the error to report.
     PutOut(Vec<(Guest, u64, BrokerError)>),
     ConsumerOpened {
         consumer_id: u64,
@@ -135,7 +139,7 @@ pub(super) enum Done {
         attempt: Attempt,
         result: Result<ConsumerHandle, BrokerError>,
     },
-    /// To be answered after everything the consumer was sent before.
+    /// A response that must follow everything already dispatched to the consumer.
     ConsumerAnswer(Command),
     Unsubscribed {
         consumer_id: u64,
@@ -144,7 +148,7 @@ pub(super) enum Done {
     },
 }
 
-/// What a watcher of topics has seen.
+/// An event of a topic list watcher.
 pub(super) enum Watched {
     Listed {
         watcher_id: u64,
@@ -157,7 +161,7 @@ pub(super) enum Watched {
         watcher: TopicWatcher,
         change: TopicListChange,
     },
-    /// The broker stops, and the connection with it.
+    /// The broker is shutting down, which also closes the connection.
     Stopping,
 }
 
@@ -188,7 +192,7 @@ impl InFlight {
 const KEPT_SIZES: usize = 128;
 
 impl Producers {
-    /// The receiver resolves when the client no longer wants it.
+    /// Marks a producer as opening. The receiver resolves when the request is cancelled.
     pub(super) fn begin(&mut self, producer_id: u64) -> (Attempt, oneshot::Receiver<()>) {
         self.attempts += 1;
         let attempt = Attempt(self.attempts);
@@ -205,35 +209,38 @@ impl Producers {
         self.closed_recently.iter().any(|closed| closed.contains(&producer_id))
     }
 
-    /// Whether there are any, or were until the broker closed them.
+    /// Whether the connection has producers, or had some that the broker closed recently.
     pub(super) fn were_there(&self) -> bool {
         !self.slots.is_empty() || self.closed_recently.iter().any(|closed| !closed.is_empty())
     }
 
-    /// To be called once per keepalive interval.
+    /// Forgets the producers that were closed before the previous call. Call it once per keepalive interval.
     pub(super) fn forget_old_closings(&mut self) {
         self.closed_recently.swap(0, 1);
         self.closed_recently[0].clear();
     }
 
-    /// It may not be here any more; what it has sent is still answered. What comes before the client has heard of it does not count.
+    /// Marks a producer as closing because its permission was revoked. Its pending publishes are still answered.
+    /// Publishes that arrive before the client learns of the close are ignored.
     pub(super) fn put_out(&mut self, producer_id: u64, in_flight: InFlight) {
         self.closed_recently[0].insert(producer_id);
         self.slots.insert(producer_id, ProducerSlot::Closing(Closing { in_flight, closed: None }));
     }
 
-    /// The broker has closed a producer; returns count and bytes of publishes that will not be answered.
+    /// Handles a producer that the broker has closed. Returns the count and the bytes of its publishes that will never
+    /// be answered.
     pub(super) fn closed_by_broker(&mut self, producer_id: u64) -> (usize, usize) {
         self.closed_recently[0].insert(producer_id);
         let in_flight = match self.slots.remove(&producer_id) {
             Some(ProducerSlot::Open(open)) => open.in_flight,
             Some(ProducerSlot::Closing(closing)) => {
-                // Nobody waits for more of it, but its CLOSE_PRODUCER is still to be answered.
+                // No more publishes will be answered, but the client's CLOSE_PRODUCER still needs its response.
                 let settled = Closing { in_flight: InFlight::default(), closed: closing.closed };
                 self.slots.insert(producer_id, ProducerSlot::Closing(settled));
                 closing.in_flight
             }
-            // Closed before the client heard that it was open: the answer to the request is on its way.
+            // The producer was closed before the client learned that it was open. The response to the open request is
+            // still pending.
             Some(opening @ ProducerSlot::Opening { .. }) => {
                 self.slots.insert(producer_id, opening);
                 InFlight::default()
@@ -280,12 +287,12 @@ impl Consumers {
 }
 
 impl Connection {
-    /// A shard has answered the oldest publish of the producer. To be called after that answer was encoded.
+    /// Records that a shard has answered the producer's oldest publish. Call it after that answer has been encoded.
     pub(super) fn on_publish_answered(&mut self, producer_id: u64) {
         let (in_flight, closing) = match self.producers.slots.get_mut(&producer_id) {
             Some(ProducerSlot::Open(open)) => (&mut open.in_flight, false),
             Some(ProducerSlot::Closing(closing)) => (&mut closing.in_flight, true),
-            // Settled when the producer went.
+            // The publish was already settled when the producer was removed.
             Some(ProducerSlot::Opening { .. }) | None => return,
         };
         if let Some(bytes) = in_flight.pop() {
@@ -297,8 +304,8 @@ impl Connection {
         }
     }
 
-    /// Answers the CLOSE_PRODUCER when nothing stands before it: a client must not hear that its producer is closed before
-    /// it hears what became of its messages.
+    /// Completes the close of a producer once none of its publishes is pending. A client must receive the outcome of
+    /// its messages before it learns that the producer is closed.
     pub(super) fn finish_closing(&mut self, producer_id: u64) {
         if let Some(ProducerSlot::Closing(closing)) = self.producers.slots.get_mut(&producer_id)
             && closing.in_flight.sizes.is_empty()
@@ -326,7 +333,7 @@ impl Connection {
                         self.producers.slots.remove(&producer_id);
                         self.answer(replies::refused(request_id, reason));
                     }
-                    // The client has closed it meanwhile; the handle closes the producer.
+                    // The client has closed the producer in the meantime. Dropping the handle closes it in the broker.
                     (false, _) => {}
                 }
             }
@@ -335,12 +342,12 @@ impl Connection {
             Done::Proved(result) => self.proved = Some(*result),
             Done::Nothing => {}
             Done::ProducerQueued { producer_id, request_id, attempt, name } => {
-                // Its turn may have come before this was looked at.
+                // Exclusive access may have been granted before this result is handled.
                 if self.producers.is_opening(producer_id, attempt) {
                     self.answer(replies::producer_queued(request_id, name));
                 }
             }
-            // The client has given its id to another meanwhile.
+            // The client has reused the id for another producer in the meantime.
             Done::ProducerMoved { producer_id, .. } if self.producers.slots.contains_key(&producer_id) => {}
             Done::ProducerMoved { producer_id, to } => self.answer(replies::close_producer(producer_id, to)),
             Done::RightsChanged => self.on_rights_changed(),
@@ -378,7 +385,7 @@ impl Connection {
     }
 }
 
-/// What the original answers while a request for the same id is under way.
+/// Pulsar's response to a request for an id that is still being opened.
 pub(super) fn still_opening(request_id: u64, what: &str) -> Command {
     replies::error(request_id, ServerError::ServiceNotReady, format!("{what} is already present on the connection"))
 }

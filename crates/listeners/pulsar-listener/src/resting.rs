@@ -1,7 +1,8 @@
-//! Producers that rest because of their limits: what they send meanwhile waits here, and the rest of the connection goes on.
+//! Holds back the publishes of producers that are throttled by a publish rate limit, while the rest of the connection
+//! keeps working.
 //!
-//! Only little may wait so, for it waits long. Beyond that the connection is not read, as in the original, which then reads nothing
-//! from a connection as soon as one of its producers has to rest.
+//! Only a small amount is held, because it may wait for a long time. Beyond that amount the connection stops reading.
+//! Pulsar stops reading a connection as soon as one of its producers is throttled.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,34 +17,34 @@ use super::Shared;
 use super::connection::Connection;
 use super::resources::{PUBLISH_OVERHEAD, ProducerSlot};
 
-/// Of one connection.
+/// Limits on the number and the total size of the publishes held per connection.
 const MAX_HELD: usize = 1000;
 const MAX_HELD_BYTES: usize = 256 * 1024;
 
 pub(super) struct Resting {
     lines: Lines<Publish>,
-    /// For the first that may go on, with the time it is set to.
+    /// Timer for the earliest time at which a held publish may proceed, and the time that it is set to.
     alarm: Option<(Duration, Pin<Box<Sleep>>)>,
 }
 
 impl Resting {
-    /// `shard`: whose thread the connection lives on.
+    /// `shard` is the shard whose thread serves the connection.
     pub(super) fn new(shard: usize) -> Self {
         Self { lines: Lines::new(shard), alarm: None }
     }
 
-    /// Whether no more may be held.
+    /// Whether the limit on held publishes has been reached.
     pub(super) fn is_full(&self, shared: &Shared) -> bool {
         self.lines.held() > 0
             && (self.lines.held() >= MAX_HELD || self.lines.held_bytes() >= MAX_HELD_BYTES.min(shared.block_share()))
     }
 
-    /// Whether something of the producer waits, which nothing may overtake.
+    /// Whether publishes of this producer are held. Its later publishes must not overtake them.
     pub(super) fn holds(&self, producer_id: u64) -> bool {
         self.lines.holds(producer_id)
     }
 
-    /// Gives the message back if it may pass now.
+    /// Returns the publish if the rate limits let it proceed now. Otherwise holds it and returns `None`.
     pub(super) fn offer(&mut self, producer_id: u64, publish: Publish) -> Option<Publish> {
         if self.lines.is_empty() {
             return Some(publish);
@@ -57,12 +58,13 @@ impl Resting {
         None
     }
 
-    /// Whether any producer has to rest.
+    /// Whether any producer of the connection is currently throttled.
     pub(super) fn somebody_rests(&self) -> bool {
         !self.lines.is_empty() && self.lines.rests_until(since_start()).is_some()
     }
 
-    /// Ready when something that waits may pass; if a large frame is kept out, also when nobody rests any more.
+    /// Ready when a held publish may proceed. If a large frame is deferred, it is also ready when no producer is
+    /// throttled any more.
     pub(super) fn poll_rested(&mut self, large_frame_waits: bool, cx: &mut Context<'_>) -> Poll<()> {
         if self.lines.is_empty() {
             return Poll::Pending;
@@ -88,15 +90,15 @@ impl Resting {
 }
 
 impl Connection {
-    /// The broker has put a producer under limits, or under others.
+    /// Applies the rate limits that the broker has set or changed for a producer.
     pub(super) fn set_limits(&mut self, producer_id: u64, limits: Arc<[Arc<Limit>]>) {
-        // One that the client has closed needs none any more.
+        // A producer that the client has closed needs no limits.
         if let Some(ProducerSlot::Opening { .. } | ProducerSlot::Open(_)) = self.producers.slots.get(&producer_id) {
             self.resting.lines.set_limits(producer_id, limits);
         }
     }
 
-    /// Passes a message on to its topic.
+    /// Forwards a publish to its topic.
     fn pass_on(&mut self, producer_id: u64, publish: Publish) {
         match self.producers.slots.get_mut(&producer_id) {
             Some(ProducerSlot::Open(open)) => {
@@ -104,12 +106,12 @@ impl Connection {
                 self.producers.non_persistent += usize::from(open.created.is_non_persistent);
                 self.published();
             }
-            // Only an open one sends, and whoever closes it sees to what it holds.
+            // Only an open producer can send. The code that closes a producer handles its held publishes.
             _ => self.give_back(PUBLISH_OVERHEAD + publish.payload.len()),
         }
     }
 
-    /// Passes on what has waited long enough.
+    /// Forwards the held publishes that the rate limits now allow.
     pub(super) fn pass_on_rested(&mut self) {
         if self.resting.lines.is_empty() {
             return;
@@ -120,14 +122,15 @@ impl Connection {
         }
     }
 
-    /// Passes on all that a producer has sent, because it leaves. Others will wait for it.
+    /// Forwards all held publishes of a producer that is closing. They still count against the rate limits, so other
+    /// producers wait longer.
     pub(super) fn pass_on_all(&mut self, producer_id: u64) {
         for publish in self.resting.lines.leave(since_start(), producer_id) {
             self.pass_on(producer_id, publish);
         }
     }
 
-    /// The broker has closed the producer: its client sends again what is forgotten here.
+    /// Discards the held publishes of a producer that the broker has closed. Its client resends them.
     pub(super) fn forget_held(&mut self, producer_id: u64) {
         let (count, bytes) = self.resting.lines.forget(producer_id);
         self.give_back(count * PUBLISH_OVERHEAD + bytes);

@@ -1,7 +1,8 @@
-//! What each command takes, and who is let in to topics and put out again.
+//! Authorization: the permission that each command requires, and the closing of producers, consumers and watchers that
+//! lose theirs.
 //!
-//! Rights are asked for once, when something lasting begins. While authorisation is on, a connection remembers what it has asked
-//! them for, and asks again whenever they may have changed.
+//! A permission is checked once, when a producer, consumer or watcher is opened. While authorization is enabled, the
+//! connection remembers these checks and repeats them whenever permissions may have changed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +18,13 @@ use super::connection::Connection;
 use super::replies;
 use super::resources::{ConsumerSlot, Done, ProducerSlot};
 
-/// Changes come in bunches, and are looked at together.
+/// Delay before permissions are rechecked. Changes come in bursts, and one recheck covers the whole burst.
 const GATHER: Duration = Duration::from_secs(1);
 
-/// What a command of a client takes. `None`: no client sends it.
+/// The permission that a client command requires. `None` for commands that clients never send.
 ///
-/// What acts on a producer or consumer of the connection takes nothing more: the right was asked for when that began.
+/// A command that acts on an open producer or consumer requires no further permission, because the check was made when
+/// that was opened.
 pub(super) fn right_of(command: Type) -> Option<Right> {
     Some(match command {
         Type::Connect | Type::AuthResponse | Type::Ping | Type::Pong => Right::Public,
@@ -40,15 +42,15 @@ pub(super) fn right_of(command: Type) -> Option<Right> {
         Type::Lookup | Type::PartitionedMetadata => Right::Topic(TopicOperation::Lookup),
         Type::Producer => Right::Topic(TopicOperation::Produce),
         Type::Subscribe => Right::Topic(TopicOperation::Consume),
-        // The original asks for nothing here, and so tells everybody what the messages of a topic look like.
+        // Pulsar requires no permission here, and so reveals the schema of a topic to any client.
         Type::GetSchema => Right::Topic(TopicOperation::Lookup),
         Type::GetOrCreateSchema => Right::Topic(TopicOperation::Produce),
         Type::GetTopicsOfNamespace | Type::WatchTopicList => Right::Namespace(NamespaceOperation::GetTopics),
-        // Of the topic that stands for the coordinators. The original asks for it only where they are looked up.
+        // Checked on the topic that represents the coordinators. Pulsar checks it only when a coordinator is looked up.
         Type::TcClientConnectRequest | Type::NewTxn => COORDINATORS,
-        // A transaction belongs to the role that began it.
+        // A transaction belongs to the role that began it, and the coordinator checks that role.
         Type::AddPartitionToTxn | Type::AddSubscriptionToTxn | Type::EndTxn => Right::Open,
-        // Of coordinators.
+        // Only transaction coordinators send these commands.
         Type::EndTxnOnPartition | Type::EndTxnOnSubscription => Right::SuperUser,
         Type::Connected
         | Type::SendReceipt
@@ -83,10 +85,10 @@ pub(super) fn right_of(command: Type) -> Option<Right> {
 
 pub(super) const COORDINATORS: Right = Right::Topic(TopicOperation::Lookup);
 
-/// The one command that tells of a missing tenant, as in the original.
+/// The name of the only operation whose refusal reveals that a tenant does not exist, as in Pulsar.
 pub(super) const PARTITION_METADATA: &str = "Get Partition Metadata";
 
-/// Lets pass who has the right; `what` he wanted stands in the refusal.
+/// Checks that `caller` has the permission on `object`. `what` names the operation in the error message.
 pub(super) async fn check(
     broker: &Broker,
     caller: &Caller,
@@ -105,7 +107,7 @@ pub(super) async fn check(
                     "Failed to create consumer - The subscription name needs to be prefixed by the authentication role, \
                      like {role}-xxxx for topic: {topic}"
                 )),
-                // Whoever asks for its partitions is told what he would hear anywhere else.
+                // A partition metadata request reports a missing tenant as not found, as it does without authorization.
                 (Denied::NoTenant, Object::Topic(topic)) if what == PARTITION_METADATA => {
                     let message = format!("Tenant or namespace or topic does not exist: {}", topic.namespace_str());
                     Err(BrokerError::new(BrokerErrorKind::TopicNotFound, message))
@@ -116,10 +118,10 @@ pub(super) async fn check(
     }
 }
 
-/// What a producer, consumer or watcher was let in to.
+/// The access that a producer, consumer or watcher must be authorized for.
 #[derive(Clone, Debug)]
 pub(super) enum Place {
-    /// With the subscription that the producer wants there, too.
+    /// Producing to a topic, and creating the initial subscription if the producer names one.
     Produce {
         topic: TopicName,
         initial_subscription: Option<String>,
@@ -134,7 +136,7 @@ pub(super) enum Place {
 }
 
 impl Place {
-    /// Whether the caller may be there.
+    /// Checks that the caller is authorized for this access.
     pub(super) async fn admit(&self, broker: &Broker, caller: &Caller) -> Result<(), BrokerError> {
         match self {
             Place::Produce { topic, initial_subscription } => {
@@ -156,7 +158,7 @@ impl Place {
     }
 }
 
-/// Who stands in one of them, by the id that the client chose.
+/// A producer, consumer or watcher, identified by the id that the client chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Guest {
     Producer(u64),
@@ -164,23 +166,24 @@ pub(super) enum Guest {
     Watcher(u64),
 }
 
-/// Where everybody of a connection was let in. Empty while authorisation is off.
+/// The access of every producer, consumer and watcher of a connection, kept for rechecks. It is empty while
+/// authorization is disabled.
 #[derive(Default)]
 pub(super) struct Guests {
-    /// With the request that brought him.
+    /// The access of each resource, with the id of the request that opened it.
     places: FxHashMap<Guest, (u64, Place)>,
-    /// A request waits for changes of rights, as long as the connection is there.
+    /// Whether a request is watching for permission changes. That request runs until the connection closes.
     pub(super) is_followed: bool,
-    /// Those who have left are forgotten at this size.
+    /// The size of `accesses` at which entries of closed resources are pruned.
     full_at: usize,
-    /// Somebody's right could not be found out.
+    /// Notified when a permission could not be determined, to trigger another recheck.
     doubt: Arc<Notify>,
 }
 
 const FEW: usize = 64;
 
 impl Connection {
-    /// Remembers where somebody wants to be, so that he has to go when he may not be there any more.
+    /// Records the access of a resource, so that it can be closed if its permission is revoked.
     pub(super) fn note_guest(&mut self, guest: Guest, request_id: u64, place: &Place) {
         if !self.shared.broker.asks_for_rights() {
             return;
@@ -201,7 +204,7 @@ impl Connection {
         self.guests.full_at = 2 * self.guests.places.len();
     }
 
-    /// Waits for the next change of rights. To be called when the caller is known, and after each change.
+    /// Starts waiting for the next permission change. Call it once the caller is authenticated, and after each change.
     pub(super) fn follow_rights(&mut self) {
         if !self.shared.broker.asks_for_rights() {
             return;
@@ -210,7 +213,7 @@ impl Connection {
         let mut changes = self.shared.broker.changes_of_rights();
         let doubt = Arc::clone(&self.guests.doubt);
         self.start(async move {
-            // Either is a reason to look; one that is not taken now stays for the next time.
+            // Either event triggers a recheck. The one that is not selected stays pending for the next call.
             let changed = tokio::select! {
                 changed = changes.changed() => changed,
                 () = doubt.notified() => Ok(()),
@@ -223,9 +226,9 @@ impl Connection {
         });
     }
 
-    /// Asks again for everybody who is there.
+    /// Rechecks the permissions of all open producers, consumers and watchers.
     pub(super) fn on_rights_changed(&mut self) {
-        // First, so that no change is missed.
+        // Resume watching before the recheck, so that no change is missed.
         self.follow_rights();
         self.forget_those_who_left();
         let places: Vec<(Guest, u64, Place)> = self
@@ -246,7 +249,7 @@ impl Connection {
                     Err(error) if error.kind == BrokerErrorKind::Unauthorized => {
                         unwanted.push((guest, request_id, error))
                     }
-                    // What cannot be found out now changes nothing for those who are in, and is asked again.
+                    // If a permission cannot be determined now, the resource stays open and the check is retried.
                     Err(_) => doubt.notify_one(),
                     Ok(()) => {}
                 }
@@ -255,20 +258,21 @@ impl Connection {
         });
     }
 
-    /// They hear that they are closed, as from a topic that moves, and are refused when they come back.
+    /// Closes resources that have lost their permission. Clients see the same close as for a topic that moves, and are
+    /// refused when they reconnect.
     pub(super) fn put_out(&mut self, unwanted: Vec<(Guest, u64, BrokerError)>) {
         for (guest, request_id, reason) in unwanted {
-            // Meanwhile another may have come under his id.
+            // The client may have reused the id in the meantime.
             if self.guests.places.get(&guest).is_none_or(|(request, _)| *request != request_id) {
                 continue;
             }
             self.guests.places.remove(&guest);
-            tracing::info!(cnx = %self.address, role = self.caller.role(), ?guest, %reason, "closed: a right was taken away");
+            tracing::info!(cnx = %self.address, role = self.caller.role(), ?guest, %reason, "closing a producer, consumer or watcher because its permission was revoked");
             let is_opening = match guest {
                 Guest::Producer(id) => self.put_producer_out(id),
                 Guest::Consumer(id) => self.put_consumer_out(id),
                 Guest::Watcher(id) => {
-                    // Clients have no ear for its end: they hear nothing more.
+                    // The protocol cannot tell a client that its watcher has ended, so the updates just stop.
                     self.watchers.remove(&id);
                     false
                 }
@@ -279,14 +283,14 @@ impl Connection {
         }
     }
 
-    /// Answers whether the client still waits for it to be open.
+    /// Closes a producer whose permission was revoked. Returns whether the client is still waiting for it to open.
     fn put_producer_out(&mut self, id: u64) -> bool {
         self.forget_held(id);
         match self.producers.slots.remove(&id) {
             Some(ProducerSlot::Open(open)) => {
                 self.producers.put_out(id, open.in_flight);
                 self.start(async move {
-                    // What it has sent before is answered first.
+                    // Its earlier publishes are answered first.
                     open.handle.close().await;
                     Done::ProducerClosed { producer_id: id, answer: replies::close_producer(id, None) }
                 });
@@ -305,7 +309,7 @@ impl Connection {
         match self.consumers.slots.remove(&id) {
             Some(ConsumerSlot::Open(consumer)) => {
                 self.start(async move {
-                    // A request may still need it, and closes it by being done.
+                    // If a request still holds the consumer, the consumer closes when that request completes.
                     if let Ok(handle) = Arc::try_unwrap(consumer) {
                         handle.close().await;
                     }

@@ -1,7 +1,7 @@
-//! Each command of a client: what it asks of the broker, and what is refused here.
+//! Dispatches each client command to the broker, or refuses it.
 //!
-//! Publishes, acknowledgements, permits and redelivery requests are posted at once, in the order of arrival; everything
-//! that needs an answer from the broker runs beside them.
+//! Publishes, acknowledgements, permits and redelivery requests are posted to the shards immediately, in the order of
+//! arrival. Commands that need a result from the broker run concurrently with them.
 
 mod consuming;
 mod coordinators;
@@ -121,8 +121,7 @@ impl Connection {
             Command::EndTxnOnPartition(request) => self.end_transaction_in_topic(*request),
             Command::EndTxnOnSubscription(request) => self.end_transaction_on_subscription(*request),
 
-            // The session takes the first three; the others only ever come from brokers, except for AUTH_RESPONSE, which
-            // answers a challenge that was never sent.
+            // The session handles CONNECT, PING, PONG and AUTH_RESPONSE. Only brokers send the other commands.
             Command::Connect(_)
             | Command::Ping(_)
             | Command::Pong(_)
@@ -160,12 +159,12 @@ impl Connection {
     }
 }
 
-/// A key that occurs twice keeps its last value.
+/// Collects key-value pairs into a map. If a key occurs twice, the last value wins.
 fn properties(pairs: Vec<KeyValue>) -> BTreeMap<String, String> {
     pairs.into_iter().map(|pair| (pair.key, pair.value)).collect()
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell reads the clock for its cores")]
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock for its state machines")]
 fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

@@ -1,28 +1,28 @@
-//! The handshake and the keepalive of one connection, as a plain state machine.
+//! The state machine for the handshake and the keepalive of one connection.
 //!
-//! It decides whether a command may be served, when a silent peer is given up, and when somebody has to prove again who he is; the
-//! connection task performs it.
+//! It decides whether a command may be served, when a silent peer is disconnected, and when a client must authenticate
+//! again. The connection task performs the I/O.
 
 use std::sync::Arc;
 
 use pulsar_proto::PROTOCOL_VERSION;
 
-/// The first version whose clients answer a PING.
+/// The first protocol version whose clients answer a PING.
 const KEEPALIVE_SINCE: i32 = 1;
 
-/// Pings that are answered before it is known who sends them: answers that nobody reads take memory.
+/// Maximum number of pings answered before authentication. Responses that the peer does not read use memory.
 const PINGS_OF_STRANGERS: u8 = 4;
 
-/// What the other side told about itself in CONNECT.
+/// The client's description of itself, from CONNECT.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Peer {
-    /// min(the client's, ours).
+    /// The negotiated protocol version: the lower of the client's and the broker's.
     pub(super) protocol_version: i32,
     /// Free text such as `Pulsar-Java-v4.0.1`.
     pub(super) client_version: String,
-    /// Shown in statistics.
+    /// The client's feature flag for partial producers, which is shown in statistics.
     pub(super) supports_partial_producer: bool,
-    /// It can be asked for new credentials when those that it has shown end.
+    /// Whether the client can be asked to refresh its credentials when they expire.
     pub(super) renews_credentials: bool,
 }
 
@@ -37,12 +37,12 @@ impl Peer {
         }
     }
 
-    /// Whether its consumers may be told to come back at once after a seek.
+    /// Whether the client's consumers may be told to reconnect immediately after a seek.
     ///
-    /// A client that takes messages from the socket in one thread and hands them on in another may do the latter after it has
-    /// thrown away what it held when the seek was answered, and so hand on a message from before: the Java client did, once in
-    /// five thousand seeks. The 100 ms that it waits by itself hide that. The C++ client, and those built on it (Python,
-    /// Node.js), do both in one thread.
+    /// A client that reads messages from the socket in one thread and delivers them in another has a race. It may
+    /// deliver a message from before the seek after it has cleared its queue on the seek response. The Java client does
+    /// so in about one of 5,000 seeks, and its own 100 ms reconnect delay hides the race. The C++ client, and the
+    /// clients built on it (Python, Node.js), do both in one thread.
     pub(super) fn may_return_at_once(&self) -> bool {
         self.library() == Library::Cpp
     }
@@ -56,20 +56,20 @@ impl Peer {
     }
 }
 
-/// Client libraries whose ways matter.
+/// The client libraries whose behavior the broker has to distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Library {
-    /// And those built on it: Python, Node.js.
+    /// The C++ client and the clients built on it: Python and Node.js.
     Cpp,
     Java,
     Other,
 }
 
-/// One received command, as far as the session cares.
+/// A received command, reduced to what the session needs to know.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Heard {
     Connect(Peer),
-    /// AUTH_RESPONSE
+    /// An AUTH_RESPONSE command.
     Credentials,
     Ping,
     Pong,
@@ -78,11 +78,11 @@ pub(super) enum Heard {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Answer PONG.
+    /// Respond with PONG.
     Pong,
-    /// Answer CONNECTED.
+    /// Respond with CONNECTED.
     Welcome,
-    /// Find out who has shown these credentials, and tell it to [`Session::proved`].
+    /// Authenticate the credentials and report the role to [`Session::on_authenticated`].
     Prove,
     /// The command may be served.
     Serve,
@@ -90,15 +90,15 @@ pub(super) enum Verdict {
     Close(Breach),
 }
 
-/// How the peer is asked whether it is there; whatever it sends next is an answer.
+/// How to check that the peer is alive. Any command that it sends next counts as an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Probe {
     SendPing,
-    /// A ping is under way already.
+    /// A ping is already outstanding.
     UnderWay,
 }
 
-/// What the keepalive wants, once per interval.
+/// The action to take at the end of a keepalive interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tick {
     SendPing,
@@ -106,84 +106,87 @@ pub(super) enum Tick {
     Close(Breach),
 }
 
-/// Whether the connection was read since the last tick: we do not blame a peer for what we did not read.
+/// Whether the connection was being read throughout the last keepalive interval. A peer does not count as silent while
+/// the broker is not reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reading {
     Open,
     Suspended,
 }
 
-/// Why the session ends a connection.
+/// Why the session closes a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Breach {
     #[error("the handshake was not completed in time")]
     HandshakeTimeout,
     #[error("the peer did not answer the keepalive ping")]
     PeerSilent,
-    #[error("one PING after the other before it is known who it is")]
+    #[error("too many PING commands before authentication")]
     TooManyPings,
-    #[error("a second CONNECT")]
+    #[error("received a second CONNECT")]
     SecondConnect,
-    #[error("a command before CONNECT")]
+    #[error("received a command before CONNECT")]
     CommandBeforeConnect,
-    #[error("a command before CONNECTED")]
+    #[error("received a command before CONNECTED was sent")]
     CommandBeforeConnected,
-    #[error("an AUTH_RESPONSE that nobody has asked for")]
+    #[error("received an AUTH_RESPONSE without a pending AUTH_CHALLENGE")]
     UnwantedCredentials,
-    #[error("its credentials have ended, and it cannot be asked for others")]
+    #[error("the credentials have expired and cannot be refreshed")]
     CredentialsEnded,
-    #[error("its credentials have ended, and no others came")]
+    #[error("the credentials have expired and the client did not refresh them in time")]
     NoNewCredentials,
-    #[error("its new credentials are those of another role")]
+    #[error("the refreshed credentials belong to a different role")]
     RoleChanged,
 }
 
-/// What the credentials of a peer end with.
+/// The action to take when the credentials of a peer reach their deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// Send AUTH_CHALLENGE, and come back when the time for an answer is over.
+    /// Send AUTH_CHALLENGE, and ask the session again when the time for a response has run out.
     Challenge,
     Close(Breach),
 }
 
-/// Whom the door lets in.
+/// Whether the listener requires authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Guard {
-    /// Everybody.
+    /// Every client is accepted.
     None,
-    /// Who proves who he is.
+    /// Clients must present valid credentials.
     Credentials,
 }
 
 #[derive(Debug)]
 enum State {
-    /// Nothing but CONNECT (and PING, PONG) is served.
+    /// Only CONNECT, PING and PONG are accepted.
     Start,
-    /// CONNECT has come, and its credentials are looked at.
+    /// CONNECT has been received, and its credentials are being verified.
     Proving(Peer),
     Connected(Peer),
-    /// As `Connected`, with a PING under way that nothing has answered yet.
+    /// Like `Connected`, with an unanswered PING outstanding.
     Pinged(Peer),
 }
 
-/// How it is with the credentials of somebody who is connected.
+/// The refresh state of a connected peer's credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Credentials {
     Held,
-    /// New ones were asked for.
+    /// A refresh has been requested.
     Awaited,
-    /// And are looked at.
+    /// Refreshed credentials have been received and are being verified.
     Renewed,
 }
 
-/// Invariant: no command is served before CONNECT, before the peer has proved who he is where that is asked, or after a breach was
-/// reported (the caller closes then).
+/// The handshake, keepalive and credential refresh state of one connection.
+///
+/// Invariant: no command is served before CONNECT, before authentication if it is required, or after a violation has
+/// been reported (the caller then closes the connection).
 #[derive(Debug)]
 pub(super) struct Session {
     guard: Guard,
     state: State,
     credentials: Credentials,
-    /// Whose credentials they are; `None` where nobody is asked.
+    /// The authenticated role. `None` before authentication, or if authentication is disabled.
     role: Option<Arc<str>>,
     early_pings: u8,
 }
@@ -193,7 +196,7 @@ impl Session {
         Self { guard, state: State::Start, credentials: Credentials::Held, role: None, early_pings: 0 }
     }
 
-    /// It has yet to prove who it is.
+    /// Whether the peer must authenticate and has not done so yet.
     pub(super) fn is_stranger(&self) -> bool {
         self.guard == Guard::Credentials && self.role.is_none()
     }
@@ -244,14 +247,15 @@ impl Session {
         }
     }
 
-    /// The credentials that were looked at are good, and those of `role`.
+    /// Records that the credentials have been verified and belong to `role`.
     pub(super) fn proved(&mut self, role: Arc<str>) -> Verdict {
         if let State::Proving(peer) = &self.state {
             self.state = State::Connected(peer.clone());
             self.role = Some(role);
             return Verdict::Welcome;
         }
-        // Whoever changes his role would keep producers and consumers that he may not have.
+        // A client that changed its role would keep producers and consumers that the new role may not be authorized
+        // for.
         if self.role.as_ref() != Some(&role) {
             return Verdict::Close(Breach::RoleChanged);
         }
@@ -259,7 +263,7 @@ impl Session {
         Verdict::Nothing
     }
 
-    /// New credentials are due, or the time for showing them is over.
+    /// Decides what to do when a refresh is due, or when the time for a requested refresh has run out.
     pub(super) fn credentials_end(&mut self) -> End {
         match self.credentials {
             Credentials::Held if self.peer().is_some_and(|peer| peer.renews_credentials) => {
@@ -271,7 +275,8 @@ impl Session {
         }
     }
 
-    /// Somebody wants to know now whether the peer is there. `None`: it cannot be asked, and counts as being there.
+    /// Decides how to check immediately that the peer is alive. `None` means that it cannot be pinged and counts as
+    /// alive.
     pub(super) fn probe(&self) -> Option<Probe> {
         match &self.state {
             State::Connected(peer) if peer.protocol_version >= KEEPALIVE_SINCE => Some(Probe::SendPing),
@@ -280,14 +285,14 @@ impl Session {
         }
     }
 
-    /// To be called once per keepalive interval.
+    /// Advances the keepalive. Call it once per keepalive interval.
     pub(super) fn tick(&mut self, reading: Reading) -> Tick {
         match (&self.state, reading) {
             (State::Start, _) => Tick::Close(Breach::HandshakeTimeout),
-            // The peer has done its part, and whoever looks at credentials has limits of his own.
+            // The peer has done its part, and the authenticator has its own timeouts.
             (State::Proving(_), _) => Tick::Nothing,
             (State::Pinged(_), Reading::Open) => Tick::Close(Breach::PeerSilent),
-            // Its answer may lie unread in the socket: ask again later.
+            // The peer's answer may be unread in the socket, so check again at the next tick.
             (State::Pinged(_), Reading::Suspended) => Tick::Nothing,
             (State::Connected(peer), _) if peer.protocol_version >= KEEPALIVE_SINCE => {
                 self.state = State::Pinged(peer.clone());
@@ -302,10 +307,14 @@ impl Session {
 mod tests {
     use super::*;
 
-    /// `c`: CONNECT of a current client; `o`: of a version 0 client; `p`: PING; `q`: PONG; `r`: a request;
-    /// `t`: a tick; `s`: a tick while reading is suspended; `a`: AUTH_RESPONSE; `1`, `2`: credentials are found to be those of role
-    /// 1 or 2; `e`: credentials end.
-    /// Expected: `W`elcome, `P`ong, `S`erve, `!` send PING, `-` nothing, `?` look at credentials, `N` ask for new ones, `X` close.
+    /// Feeds one event per character to a session and compares the actions.
+    ///
+    /// Events: `c` CONNECT of a current client, `o` CONNECT of a version 0 client, `p` PING, `q` PONG, `r` a request,
+    /// `t` a tick, `s` a tick while reading is suspended, `a` AUTH_RESPONSE, `1` or `2` authentication succeeds with
+    /// that role, `e` the credentials reach their deadline.
+    ///
+    /// Actions: `W` send CONNECTED, `P` send PONG, `S` serve, `!` send PING, `-` nothing, `?` authenticate, `N` request
+    /// a refresh, `X` close.
     fn check(events: &str, expected: &str) {
         check_at(Guard::None, events, expected);
     }
@@ -369,7 +378,7 @@ mod tests {
         check("ctpt", "W!P!");
         check("ctst", "W!-X");
         check("ctsqt", "W!--!");
-        check("ottt", "W---"); // A version 0 client knows no PING.
+        check("ottt", "W---"); // A version 0 client does not support PING.
         check("ctc", "W!X");
     }
 
@@ -384,14 +393,14 @@ mod tests {
         check("cpt1r", "?P-WS");
         check("ppcppp", "PP?PPX");
         check("ppppc1pp", "PPPP?WPP");
-        check("c1a", "?WX"); // Nobody has asked.
+        check("c1a", "?WX"); // No refresh was requested.
         check("c1ea1re", "?WN?-SN");
-        check("c1era1", "?WNS?-"); // Meanwhile it is served.
+        check("c1era1", "?WNS?-"); // Requests are served during a refresh.
         check("c1ea2", "?WN?X");
         check("c1ee", "?WNX");
         check("c1eae", "?WN?X");
         check("c1eaa", "?WN?X");
-        check("o1re", "?WSX"); // It cannot be asked.
+        check("o1re", "?WSX"); // This client cannot refresh its credentials.
         check_at(Guard::None, "ca", "WX");
     }
 

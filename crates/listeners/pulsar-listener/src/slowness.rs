@@ -1,36 +1,37 @@
-//! Whether what waits for a socket waits long, and whether the peer still takes anything at all.
+//! Detects a peer that reads its output slowly or has stopped reading.
 
 use std::time::Duration;
 
-/// What waits longer than this is copied out of its blocks. In the meantime the entry cache holds the same blocks, so that
-/// nothing is lost by waiting; a peer that reads well is never as slow.
+/// Output that waits longer than this is copied out of its shared blocks. Until then the entry cache holds the same
+/// blocks, so waiting costs no extra memory. A peer that reads normally is never this slow.
 const LONG: Duration = Duration::from_millis(25);
 
-/// How often a slow connection is looked at.
+/// Interval between checks of a connection that is already known to be slow.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
-/// A peer that takes nothing for so long may be sent away when others need the memory.
+/// A peer that reads nothing for this long may be disconnected when other connections need the memory.
 pub(super) const STOPPED_MS: u64 = 5000;
 
-/// One that takes nothing for so long is no longer believed to read.
+/// A peer that reads nothing for this long is no longer trusted to be reading, whatever it has acknowledged before.
 pub(super) const DOUBTFUL_MS: u64 = 500;
 
-/// What has happened on the connection until now. Everything only grows.
+/// A snapshot of a connection's output counters. All of them increase monotonically.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Look {
     pub(super) now_ms: u64,
     pub(super) written_bytes: u64,
     pub(super) encoded_bytes: u64,
     pub(super) encoded_items: u64,
-    /// Those encoded included.
+    /// Items taken from the outbox, including those already encoded.
     pub(super) taken_items: u64,
 }
 
-/// Looked at while something waits to be written; begins anew when nothing does.
+/// Classifies a peer from snapshots that are taken while output is waiting. A slow state is reset when the output is
+/// empty.
 #[derive(Debug, Default)]
 pub(super) struct Slowness {
     last: Option<Look>,
-    /// When something was last found written since the look before.
+    /// Time of the last check that found newly written bytes.
     progress_ms: u64,
     is_slow: bool,
 }
@@ -40,18 +41,18 @@ impl Slowness {
         self.is_slow
     }
 
-    /// Until the next look.
+    /// The delay until the next check.
     pub(super) fn pause(&self) -> Duration {
         if self.is_slow { LOOK_AGAIN } else { LONG }
     }
 
-    /// Answers for how many milliseconds the peer has taken nothing.
+    /// Records a snapshot and returns for how many milliseconds the peer has read nothing.
     pub(super) fn look(&mut self, now: Look) -> u64 {
         let Some(last) = self.last.replace(now) else {
             self.progress_ms = now.now_ms;
             return 0;
         };
-        // What was there at the last look is not gone yet.
+        // The peer is slow if output that was pending at the previous check is still pending.
         self.is_slow = now.written_bytes < last.encoded_bytes || now.encoded_items < last.taken_items;
         if now.written_bytes > last.written_bytes {
             self.progress_ms = now.now_ms;
@@ -64,7 +65,8 @@ impl Slowness {
 mod tests {
     use super::*;
 
-    /// Rows: time, written, encoded bytes, encoded items, taken items; expected: `-` well, `s` slow, `X` stopped.
+    /// Each row holds the time, written bytes, encoded bytes, encoded items, taken items and the expected state: `-`
+    /// normal, `s` slow, `X` stopped.
     fn check(rows: &[(u64, u64, u64, u64, u64, char)]) {
         let mut slowness = Slowness::default();
         for (now_ms, written_bytes, encoded_bytes, encoded_items, taken_items, expected) in rows.iter().copied() {

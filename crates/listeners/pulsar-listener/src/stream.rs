@@ -1,4 +1,4 @@
-//! The bytes of a connection: a socket as it is, or TLS over it.
+//! The byte stream of a connection: plain TCP or TLS.
 
 use std::io::{self, IoSlice};
 use std::os::fd::AsFd as _;
@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// How long a peer may take to shake hands. The original waits as long.
+/// Timeout of the TLS handshake. Pulsar uses the same value.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
 pub(super) enum Stream {
@@ -23,22 +23,22 @@ pub(super) enum Stream {
 
 pub(super) struct Secured {
     stream: TlsStream<LargeReads<TcpStream>>,
-    /// What is decrypted was not all taken: the socket does not tell of it.
+    /// Whether decrypted data may still be buffered. The socket's readiness does not reflect that data.
     has_more: bool,
-    /// That the client has shown, in DER, if a trusted authority vouches for it.
+    /// The client's mTLS certificate in DER format, if a trusted certificate authority has signed it.
     certificate: Option<Vec<u8>>,
 }
 
 impl Stream {
-    /// Shakes hands as the server.
+    /// Performs the server side of the TLS handshake.
     pub(super) async fn secured(socket: TcpStream, tls: &ServerTls) -> io::Result<Stream> {
         let stream = timeout(HANDSHAKE, tls.acceptor().accept(LargeReads::new(socket))).await??;
         let certificate = tls.peer_certificate(stream.get_ref().1);
-        // The first request may have come with the end of the handshake.
+        // The first request may have arrived together with the end of the handshake.
         Ok(Stream::Tls(Box::new(Secured { stream, has_more: true, certificate })))
     }
 
-    /// Who the client is by a certificate that was verified: its DER.
+    /// The client's verified mTLS certificate, in DER format.
     pub(super) fn certificate(&self) -> Option<&[u8]> {
         match self {
             Stream::Clear(_) => None,
@@ -54,13 +54,13 @@ impl Stream {
         }
     }
 
-    /// Whether the peer has closed its side, behind whatever lies unread.
+    /// Whether the peer has closed its side, even if unread data precedes the close.
     pub(super) fn has_hung_up(&self) -> bool {
         let ready = self.socket().ready(Interest::READABLE).now_or_never();
         ready.is_some_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed()))
     }
 
-    /// From now on this thread's runtime hears what the socket has. After an error nothing has changed.
+    /// Registers the socket with the current thread's runtime. After an error the previous registration stays in place.
     pub(super) fn watch_from_here(&mut self) -> io::Result<()> {
         let socket = match self {
             Stream::Clear(socket) => socket,
@@ -79,14 +79,14 @@ impl Stream {
 }
 
 impl AsyncRead for Secured {
-    /// Fills all the room there is: TLS by itself hands out one record of 16 KiB at a time.
+    /// Fills as much of `buf` as possible. The TLS stream alone returns only one record of 16 KiB per read.
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         self.has_more = false;
         while buf.remaining() > 0 {
             let held = buf.filled().len();
             let read = match Pin::new(&mut self.stream).poll_read(cx, buf) {
-                // Many peers close the socket without a word before it. Frames tell whether something is missing.
+                // Many peers close the socket without a TLS close_notify. The framing reveals whether data is missing.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
                 read => read,
             };
@@ -95,7 +95,7 @@ impl AsyncRead for Secured {
                 return read;
             }
             if is_end {
-                // What was read goes first. An end or an error is there the next time as well.
+                // Return the data first. The next read reports the EOF or error again.
                 self.has_more = read.is_ready();
                 return Poll::Ready(Ok(()));
             }

@@ -1,18 +1,19 @@
-//! How long the names and labels may be that clients choose: they are kept, and shown in statistics, metrics and the log.
+//! Size limits for the names and properties that clients choose. The broker keeps them in memory and shows them in
+//! statistics, metrics and logs.
 
 use pulsar_proto::Command;
 use pulsar_proto::proto::{KeyValue, ServerError};
 
 use super::replies;
 
-/// Of labels, keys and values count together.
+/// Size limits in bytes. The size of a set of properties is the sum of its keys and values.
 #[derive(Debug, Clone, Copy)]
 pub struct TextLimits {
-    /// `brokerMaxNameSize`: of topics, subscriptions, producers and consumers.
+    /// Maximum size of a topic, subscription, producer or consumer name (`brokerMaxNameSize`).
     pub name_bytes: usize,
-    /// `brokerMaxPropertiesSize`: of a producer or a subscription.
+    /// Maximum size of the properties of a producer or a subscription (`brokerMaxPropertiesSize`).
     pub properties_bytes: usize,
-    /// `maxConsumerMetadataSize`
+    /// Maximum size of a consumer's metadata (`maxConsumerMetadataSize`).
     pub consumer_metadata_bytes: usize,
 }
 
@@ -23,7 +24,7 @@ impl Default for TextLimits {
 }
 
 impl TextLimits {
-    /// The answer to a producer or consumer that brings too much.
+    /// Returns the error response for a PRODUCER or SUBSCRIBE command that exceeds a limit.
     pub(super) fn refusal(&self, command: &Command) -> Option<Command> {
         let bytes = |pairs: &[KeyValue]| pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
         let (request_id, names, properties, metadata) = match command {

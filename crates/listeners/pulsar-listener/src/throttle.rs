@@ -1,6 +1,7 @@
-//! When a connection is not read because too many of its messages wait to become durable.
+//! Back-pressure on a connection that has too many publishes waiting to become durable.
 
-/// Stops at `limit` unanswered publishes and goes on at half of it, so that reading does not start and stop for each.
+/// Stops reading at `limit` unanswered publishes and resumes at half of that, so that reading does not toggle with
+/// every publish.
 #[derive(Debug)]
 pub(super) struct Throttle {
     limit: usize,
@@ -9,7 +10,7 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// `limit`: at least 1.
+    /// A `limit` of 0 is treated as 1.
     pub(super) fn new(limit: usize) -> Self {
         Self { limit: limit.max(1), pending: 0, stopped: false }
     }
@@ -19,7 +20,7 @@ impl Throttle {
         self.stopped |= self.pending >= self.limit;
     }
 
-    /// `count` publishes were answered, or will never be.
+    /// Records that `count` publishes have been answered, or never will be.
     pub(super) fn answered(&mut self, count: usize) {
         self.pending -= count;
         self.stopped &= self.pending > self.limit / 2;

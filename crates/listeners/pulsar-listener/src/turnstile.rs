@@ -1,7 +1,8 @@
-//! Connections that come and go take turns, so that thousands at once do not stand before those with producers and consumers.
+//! Throttles connection setup and teardown, so that a storm of thousands of connections does not delay those with
+//! producers and consumers.
 //!
-//! A thread runs its tasks in the order in which they were woken. Who passes the turnstile first waits until the thread has looked at
-//! its sockets again, and only a few wait for that at a time.
+//! A thread runs its tasks in the order in which they were woken. A task that passes the throttle first yields until
+//! the thread has polled its sockets again, and only a few tasks may wait for that at a time.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -9,13 +10,13 @@ use std::task::Poll;
 
 use tokio::sync::Semaphore;
 
-/// What passes between two looks at the sockets: about half a millisecond of work.
+/// Cost units admitted between two polls of the sockets, which is about half a millisecond of work.
 const PER_ROUND: u32 = 16;
 
-/// Of one thread.
+/// The throttle of one shard thread.
 pub(super) struct Turnstile(Semaphore);
 
-/// How much a turn takes.
+/// The cost of one step of work, in units of which [`PER_ROUND`] are admitted at a time.
 #[derive(Clone, Copy)]
 pub(super) enum Toll {
     Plain = 1,
@@ -33,7 +34,7 @@ impl Turnstile {
         tokio::task::yield_now().await;
     }
 
-    /// Passes each time that `work` is woken. It holds no place while it waits for its peer.
+    /// Runs `work`, passing the throttle each time it is woken. No permit is held while `work` waits for its peer.
     pub(super) async fn in_turns<T>(&self, toll: Toll, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
@@ -82,7 +83,7 @@ mod tests {
                 while before < 1000 {
                     tokio::task::yield_now().await;
                     let now = through.load(Relaxed);
-                    assert!(now - before <= 2 * most, "{} between two turns of somebody else", now - before);
+                    assert!(now - before <= 2 * most, "{} tasks passed between two runs of an unrelated task", now - before);
                     before = now;
                 }
             });

@@ -1,4 +1,4 @@
-//! Consumers and what they ask for.
+//! Handlers for consumer commands: subscribe, acknowledge, redeliver, seek, statistics, unsubscribe and close.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,7 @@ impl Connection {
             consumer_id,
             priority_level: request.priority_level(),
             durable: request.durable(),
-            // The batch index is not looked at: not every client sends it.
+            // The batch index is ignored, because not every client sends it.
             start_at: request.start_message_id.as_ref().map(|id| replies::position(id.ledger_id, id.entry_id)),
             initial_position,
             start_rollback: Some(not_negative(request.start_message_rollback_duration_sec()))
@@ -99,24 +99,26 @@ impl Connection {
         Ok(())
     }
 
-    /// The end, from where a new subscription begins. Who consumes by a pattern hears late of new topics, and must miss nothing.
+    /// Resolves the `Latest` initial position of a new subscription. A pattern consumer discovers new topics late and
+    /// must not miss their first messages.
     fn latest_for(&mut self, request: &proto::CommandSubscribe, topic: &TopicName) -> InitialPosition {
         let library = self.session.peer().map_or(Library::Other, Peer::library);
         let sign = match (library, request.force_topic_creation, request.consumer_name()) {
-            // A reader, which is of one topic.
+            // A non-durable subscription is a reader, which reads a single topic.
             _ if !request.durable() => return InitialPosition::Latest,
             (Library::Java, Some(false), name) => {
                 self.consumers.follows_pattern(name);
                 Sign::Sure
             }
-            // It says so of every topic that it was told of, but not when a partition is added.
+            // The Java client disables auto-creation for every topic that it discovered in a list, but not for a
+            // partition that was added later.
             (Library::Java, _, name) if topic.partition_index().is_some() && self.consumers.is_of_pattern(name) => {
                 Sign::Sure
             }
             (Library::Java, _, _) => return InitialPosition::Latest,
-            // Others may say so of any topic.
+            // Other clients may disable auto-creation for any topic.
             (Library::Cpp | Library::Other, Some(false), _) => Sign::Perhaps,
-            // It gives a name to every consumer but those of several topics.
+            // The C++ client names every consumer except those of multiple topics.
             (Library::Cpp, _, "") => Sign::Perhaps,
             (Library::Cpp | Library::Other, _, _) => Sign::AfterList,
         };
@@ -133,7 +135,7 @@ impl Connection {
             Some(ConsumerSlot::Open(consumer)) => self.start(async move {
                 match Arc::try_unwrap(consumer) {
                     Ok(handle) => handle.close().await,
-                    // A request still needs it, and closes it by being done.
+                    // A request still holds the consumer, which closes when that request completes.
                     Err(shared) => drop(shared),
                 }
                 Done::ConsumerAnswer(replies::success(request_id))
@@ -146,10 +148,10 @@ impl Connection {
         let transaction = ack.txnid_most_bits.zip(ack.txnid_least_bits);
         let transaction = transaction.map(|(most, least)| self.check_transaction(TxnId::new(most, least)));
         let Some(consumer) = self.consumers.open(ack.consumer_id) else {
-            // The broker has closed it, and the client did not know yet.
+            // The broker has closed the consumer, and the client did not know yet.
             if let Some(request_id) = ack.request_id {
                 let error =
-                    (ServerError::ServiceNotReady, "the consumer is closed: the message comes again".to_owned());
+                    (ServerError::ServiceNotReady, "the consumer is closed; the message will be redelivered".to_owned());
                 self.answer(replies::ack_response(ack.consumer_id, request_id, Some(error)));
             }
             return;
@@ -157,9 +159,9 @@ impl Connection {
         self.outbox.prove();
         if let Some(damage) = ack.validation_error {
             let (consumer, ids) = (ack.consumer_id, &ack.message_id);
-            tracing::warn!(consumer, damage, ?ids, "a consumer acknowledges a message that it found damaged");
+            tracing::warn!(consumer, damage, ?ids, "a consumer acknowledged a message that it found to be corrupt");
         }
-        // The original stores them with the mark-delete position, and ignores them on individual acknowledgements.
+        // Pulsar stores the properties with the mark-delete position, and ignores them on individual acknowledgements.
         if !ack.properties.is_empty() && ack.ack_type == AckType::Cumulative as i32 {
             if let Some(request_id) = ack.request_id {
                 let message = "properties of cumulative acknowledgements are not supported yet";
@@ -190,7 +192,7 @@ impl Connection {
                 Some(Ack::Individual(AckIds::Many(std::iter::once(id).chain(ids).collect())))
             }
             (Ok(AckType::Cumulative), Some(id), 0) => Some(Ack::Cumulative(id)),
-            // A cumulative acknowledgement of several ids says nothing clear, and is ignored.
+            // A cumulative acknowledgement of several ids is ambiguous and is ignored.
             (Ok(AckType::Cumulative) | Err(_), Some(_), _) => None,
         };
         match what {
@@ -250,7 +252,7 @@ impl Connection {
             return self.answer(no_consumer(request_id));
         };
         self.start(async move {
-            // Whatever it was, clients know it by this code.
+            // Clients expect this error code for every failed seek, whatever the cause.
             Done::ConsumerAnswer(match consumer.seek(to).await {
                 Ok(()) => replies::success(request_id),
                 Err(reason) => {
@@ -280,7 +282,8 @@ impl Connection {
     }
 }
 
-/// Clients send signed times, although the protocol declares them without a sign. What lies before 1970 lies before all messages.
+/// Clamps a negative time to 0. Clients send signed times although the protocol declares them unsigned, and a time
+/// before 1970 precedes all messages.
 fn not_negative(time: u64) -> u64 {
     u64::try_from(time as i64).unwrap_or(0)
 }

@@ -1,4 +1,5 @@
-//! What clients ask of coordinators of transactions, and coordinators of topics.
+//! Handlers for transaction commands: those that clients send to a coordinator, and those that a coordinator sends to a
+//! topic's broker.
 
 use std::sync::Arc;
 
@@ -38,7 +39,7 @@ impl Connection {
             }
             let what = CoordinatorRequest::Begin { ttl_ms, owner: role_of(&caller) };
             match broker.ask_coordinator(coordinator, what).await {
-                // The original says nothing, and clients wait and try again.
+                // Pulsar sends no response in this case, so clients wait and retry.
                 Err(CoordinatorError::Refused(Refusal::TooMany { .. })) => None,
                 result => answer(result.as_ref().ok().copied(), replies::transaction_error(&result)),
             }
@@ -84,7 +85,7 @@ impl Connection {
         });
     }
 
-    /// A coordinator of another broker ends a transaction in a topic that is served here.
+    /// Handles a request from another broker's coordinator to end a transaction in a topic that this broker serves.
     pub(super) fn end_transaction_in_topic(&mut self, request: proto::CommandEndTxnOnPartition) {
         let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
         let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
@@ -98,7 +99,8 @@ impl Connection {
         });
     }
 
-    /// The same on a subscription. A broker without transactions has not read what they hold there.
+    /// Handles a coordinator's request to end a transaction on a subscription. A broker with transactions disabled
+    /// refuses it, because it has not loaded the subscription's pending acknowledgements.
     pub(super) fn end_transaction_on_subscription(&mut self, request: proto::CommandEndTxnOnSubscription) {
         let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
         let proto::Subscription { topic, subscription } = request.subscription.unwrap_or_default();
@@ -125,7 +127,7 @@ impl Connection {
     }
 }
 
-/// What a command that names a transaction acknowledges, or why that cannot be told.
+/// Converts an ACK that names a transaction. The error says why the command is invalid.
 pub(super) fn transactional_ack(ack: &proto::CommandAck) -> Result<TransactionalAck, &'static str> {
     let named = |id: &proto::MessageIdData| {
         let part = match u32::try_from(id.batch_size()) {
@@ -133,12 +135,12 @@ pub(super) fn transactional_ack(ack: &proto::CommandAck) -> Result<Transactional
             Ok(0) | Err(_) => Part::without_size(&id.ack_set),
         };
         let entry = AckedEntry::new(id.ledger_id as i64, id.entry_id as i64);
-        part.map(|part| (entry, part)).ok_or("the acknowledgement names no message of its batch")
+        part.map(|part| (entry, part)).ok_or("the acknowledgement does not cover any message of its batch")
     };
     let acks = match (AckType::try_from(ack.ack_type), &ack.message_id[..]) {
         (Ok(AckType::Individual), ids) => Acks::Individual(ids.iter().map(named).collect::<Result<_, _>>()?),
         (Ok(AckType::Cumulative), [id]) => named(id).map(|(entry, part)| Acks::Cumulative(entry, part))?,
-        (Ok(AckType::Cumulative), _) => return Err("a cumulative acknowledgement has to name one message"),
+        (Ok(AckType::Cumulative), _) => return Err("a cumulative acknowledgement must name exactly one message"),
         (Err(_), _) => return Err("the acknowledgement is neither individual nor cumulative"),
     };
     Ok(TransactionalAck { id: TxnId::new(ack.txnid_most_bits(), ack.txnid_least_bits()), acks })
@@ -148,10 +150,11 @@ fn outcome_of(action: Option<i32>) -> Result<Outcome, BrokerError> {
     let action = action.and_then(|action| TxnAction::try_from(action).ok());
     action
         .map(Outcome::from)
-        .ok_or_else(|| BrokerError::new(BrokerErrorKind::Unknown, "the command does not say how the transaction ends"))
+        .ok_or_else(|| BrokerError::new(BrokerErrorKind::Unknown, "the command does not specify whether to commit or abort the transaction"))
 }
 
-/// All up to the low watermark are over: it is -1 where the first is still there.
+/// Converts a low watermark to the oldest transaction that may still be open. All transactions up to the watermark have
+/// ended, and it is -1 while the first one is still open.
 fn oldest_of(low_watermark: Option<u64>) -> Option<u64> {
     low_watermark.map(|over| over.wrapping_add(1))
 }
@@ -165,12 +168,12 @@ async fn may_use_coordinator(broker: &Broker, caller: &Caller, coordinator: u64)
     check(broker, caller, COORDINATORS, Object::Topic(&own.unwrap_or(all)), "use transactions").await
 }
 
-/// Whose transactions he begins; `None`: nobody says who he is.
+/// The role that owns the transactions that the caller begins. `None` if authentication is disabled.
 fn role_of(caller: &Caller) -> Option<Arc<str>> {
     caller.original().or(caller.role()).map(Arc::from)
 }
 
-/// Whose transactions he may go on with: a super-user with everybody's.
+/// The owner whose transactions the caller may act on. A super-user may act on any transaction.
 async fn owner_of(broker: &Broker, caller: &Caller) -> TransactionOwner {
     let is_super_user = broker.asks_for_rights() && broker.may(caller, Right::SuperUser, Object::Cluster).await.is_ok();
     role_of(caller).filter(|_| !is_super_user).map_or(TransactionOwner::Anybody, TransactionOwner::Role)
@@ -178,7 +181,7 @@ async fn owner_of(broker: &Broker, caller: &Caller) -> TransactionOwner {
 
 async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Participant>) -> replies::Refused {
     for participant in &participants {
-        // Whoever may not write or read there must not end anything there, either.
+        // A caller that may not produce or consume on a topic must not end a transaction there either.
         let (operation, subscription) = match participant {
             Participant::Topic(_) => (TopicOperation::Produce, None),
             Participant::Subscription { name, .. } => (TopicOperation::Consume, Some(&**name)),
@@ -193,7 +196,8 @@ async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Par
     replies::transaction_error(&broker.ask_coordinator(id.coordinator, what).await)
 }
 
-/// The topic, if the caller has the right.
+/// Parses the topic name, and checks that the topic can take part in a transaction and that the caller has the
+/// permission on it.
 async fn may_take_part(
     broker: &Broker,
     caller: &Caller,
@@ -202,7 +206,7 @@ async fn may_take_part(
     subscription: Option<&str>,
 ) -> Result<TopicName, BrokerError> {
     let topic = TopicName::parse(name).ok().filter(can_take_part).ok_or_else(|| {
-        let message = format!("`{name}` is no topic that can take part in a transaction");
+        let message = format!("`{name}` is not a topic that can take part in a transaction");
         BrokerError::new(BrokerErrorKind::InvalidTopicName, message)
     })?;
     let object = subscription.map_or(Object::Topic(&topic), |name| Object::Subscription(&topic, name));
@@ -217,7 +221,8 @@ async fn may_take_part(
     }
 }
 
-/// Not those of the brokers: a marker in a coordinator's log would keep it from ever beginning again.
+/// Whether a topic can take part in a transaction. System topics cannot: a marker in a coordinator's log would prevent
+/// that coordinator from ever starting again.
 fn can_take_part(topic: &TopicName) -> bool {
     topic.is_persistent() && !is_system(topic)
 }

@@ -1,4 +1,4 @@
-//! Finding topics: lookup, partitions, lists.
+//! Handlers for topic discovery: lookup, partition metadata, topic lists and topic list watchers.
 
 use std::sync::Arc;
 
@@ -43,7 +43,8 @@ impl Connection {
             if let Some(listener) = request.advertised_listener_name.filter(|name| !name.trim().is_empty()) {
                 let missing = || format!("the broker do not have {listener} listener");
                 let through = |found: Lookup| {
-                    // Where nothing has a name, only HTTP tells the one address under any.
+                    // If the broker has no named listeners, only the HTTP lookup returns its single address for any
+                    // listener name.
                     let found = Some(found).filter(|found| found.listeners.is_some());
                     let found = found.and_then(|found| found.through(&listener));
                     found.ok_or_else(|| BrokerError::new(BrokerErrorKind::ServiceNotReady, missing()))
@@ -103,7 +104,8 @@ impl Connection {
             return Ok(());
         };
         self.shared.listings.told(&self.asker(), &namespace, request.topics_hash.is_none(), unix_ms());
-        // Clients apply a pattern that is too long for us to a list that is not filtered.
+        // If the pattern is too long for the broker, the list is returned unfiltered and the client applies the
+        // pattern.
         let pattern =
             request.topics_pattern.filter(|pattern| !pattern.is_empty() && self.may_evaluate(pattern).is_ok());
         let pattern = match pattern.as_deref().map(TopicPattern::parse).transpose() {
@@ -133,7 +135,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Why a pattern is not looked at.
+    /// Checks whether the broker may evaluate a pattern. The error says why not.
     fn may_evaluate(&self, pattern: &str) -> Result<(), String> {
         match self.shared.broker.config().max_topics_pattern_chars {
             None => Err("Evaluating subscription patterns is disabled.".to_owned()),
@@ -153,7 +155,7 @@ impl Connection {
                 Some((ServerError::ServiceNotReady, "Watcher id is already present on the connection".to_owned()))
             }
             Ok(()) if self.watchers.len() >= MAX_WATCHERS => {
-                Some((ServerError::TooManyRequests, format!("there are {MAX_WATCHERS} watchers on the connection")))
+                Some((ServerError::TooManyRequests, format!("the connection already has the maximum of {MAX_WATCHERS} watchers")))
             }
             Ok(()) => None,
         };
@@ -186,14 +188,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Runs one step of a watcher, until it is closed.
+    /// Runs one step of a topic list watcher, unless the watcher is closed first.
     fn start_watching(
         &mut self,
         mut given_up: oneshot::Receiver<()>,
         step: impl Future<Output = Watched> + Send + 'static,
     ) {
         self.start(async move {
-            // Closed comes first: nothing more is said then, and nothing else is lost.
+            // Closing takes priority: a closed watcher sends nothing more, and dropping the step loses nothing else.
             tokio::select! {
                 biased;
                 _ = &mut given_up => Done::Nothing,
@@ -202,7 +204,7 @@ impl Connection {
         });
     }
 
-    /// A step of a watcher has come to its end, and the next one begins.
+    /// Handles the event from a watcher's step and starts the next step.
     pub(in super::super) fn on_watched(&mut self, watched: Watched, given_up: oneshot::Receiver<()>) {
         let (watcher_id, watcher) = match watched {
             Watched::Listed { watcher_id, request_id, known_hash, result: Ok(watcher) } => {
@@ -231,12 +233,12 @@ impl Connection {
     }
 
     pub(super) fn close_topic_watcher(&mut self, close: proto::CommandWatchTopicListClose) {
-        // What ends it is that nobody wants it.
+        // Dropping the sender stops the watcher.
         self.watchers.remove(&close.watcher_id);
         self.answer(replies::success(close.request_id));
     }
 
-    /// The topic, or an ERROR.
+    /// Parses a topic name. If the name is invalid, sends ERROR and returns `None`.
     pub(super) fn topic(&mut self, request_id: u64, name: &str) -> Option<TopicName> {
         match TopicName::parse(name) {
             Ok(topic) => Some(topic),
@@ -248,7 +250,7 @@ impl Connection {
     }
 }
 
-/// Of one connection; each holds the names of its topics.
+/// Maximum number of topic list watchers per connection. Each one holds the names of its topics in memory.
 const MAX_WATCHERS: usize = 1000;
 
 const TOO_MANY_LOOKUPS: &str = "Failed due to too many pending lookup requests";

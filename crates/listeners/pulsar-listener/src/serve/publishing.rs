@@ -1,4 +1,4 @@
-//! Producers and what they send.
+//! Handlers for producer commands: PRODUCER, SEND and CLOSE_PRODUCER.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ impl Connection {
             self.producers.non_persistent > self.shared.broker.config().max_non_persistent_pending_per_connection;
         let open = match self.producers.slots.get_mut(&producer_id) {
             Some(ProducerSlot::Open(open)) => open,
-            // The client could not know yet: it will hear of the closing, and send again elsewhere.
+            // The client does not know yet that the producer is closed. It will be notified and resend the message.
             Some(ProducerSlot::Closing(_)) | None if closed_recently => return Ok(()),
             Some(ProducerSlot::Closing(_)) => {
                 self.answer(replies::send_error(
@@ -86,7 +86,7 @@ impl Connection {
         let Some(topic) = self.topic(request_id, &request.topic) else { return Ok(()) };
         match self.producers.slots.get(&producer_id) {
             Some(ProducerSlot::Open(open)) => {
-                // The client repeats a request whose answer it has not seen.
+                // The client is repeating a request whose response it has not seen.
                 let again = replies::producer_success(request_id, &open.created);
                 self.answer(again);
                 return Ok(());
@@ -98,7 +98,7 @@ impl Connection {
             None => {}
         }
         if request.producer_name().starts_with(REST_PRODUCER) {
-            let message = format!("names that begin with `{REST_PRODUCER}` are kept for what is published over REST");
+            let message = format!("producer names that begin with `{REST_PRODUCER}` are reserved for publishing over REST");
             self.answer(replies::error(request_id, ServerError::NotAllowedError, message));
             return Ok(());
         }
@@ -141,7 +141,7 @@ impl Connection {
             self.start(async move {
                 match turn.await {
                     Ok(name) => Done::ProducerQueued { producer_id, request_id, attempt, name },
-                    // It need not wait.
+                    // The producer did not have to wait.
                     Err(_) => Done::Nothing,
                 }
             });
@@ -155,7 +155,7 @@ impl Connection {
                 }
                 broker.create_producer(new).await
             };
-            // Giving up leaves nothing behind: who creates the producer sees that nobody takes it.
+            // Cancellation leaks nothing: the broker notices when the new producer has no receiver.
             tokio::select! {
                 biased;
                 result = created => {
@@ -183,7 +183,8 @@ impl Connection {
                 self.producers.slots.insert(producer_id, closing);
                 self.answer(replies::success(request_id));
             }
-            // Still opening: it is closed as soon as it is open, or does not wait for that any longer. Unknown: closed already.
+            // A producer that is still opening has its request cancelled, or is closed as soon as it opens. An unknown
+            // producer is already closed.
             Some(ProducerSlot::Opening { .. }) | None => self.answer(replies::success(request_id)),
         }
     }
@@ -193,7 +194,8 @@ fn transaction_of(send: &proto::CommandSend) -> Option<TxnId> {
     Some(TxnId::new(send.txnid_most_bits?, send.txnid_least_bits?))
 }
 
-/// The message to be stored, or why it is refused. Its checksum is verified here, in the one pass over it.
+/// Validates a SEND and returns the message to store, or the error for the client. The checksum is verified here, in
+/// the only pass over the payload.
 fn publish_of(
     send: &proto::CommandSend,
     block: PayloadBlock,
@@ -216,7 +218,8 @@ fn publish_of(
     if send.message_id.is_some() {
         return refuse(ServerError::NotAllowedError, "Only shadow topic supports sending messages with messageId");
     }
-    // Clients cut chunks by payload alone, so one with its metadata may be larger; the frame limit bounds it.
+    // Clients size chunks by the payload alone, so a chunk with its metadata may exceed the maximum. The frame size
+    // limit still bounds it.
     if !send.is_chunk() && block.bytes().len() > max_message_bytes + BLOCK_HEAD {
         return refuse(ServerError::NotAllowedError, "Exceed maximum message size");
     }
@@ -226,21 +229,22 @@ fn publish_of(
             let Some(named) = named else {
                 return refuse(
                     ServerError::NotAllowedError,
-                    "the metadata are not those of a message in a transaction",
+                    "the message metadata is not valid for a message in a transaction",
                 );
             };
             named
         }
-        // Topics believe what is stored: a marker would end somebody's transaction, a message would open it again.
+        // Topics trust the stored metadata. A forged marker would end another client's transaction, and a forged
+        // message would reopen one.
         None if role_of(block.bytes()).is_some() => {
-            return refuse(ServerError::NotAllowedError, "the metadata name a transaction, and the command does not");
+            return refuse(ServerError::NotAllowedError, "the message metadata names a transaction, but the SEND command does not");
         }
         Some(_) | None => (block, payload_crc),
     };
     let payload: Bytes = block.into_bytes();
     Ok(Publish {
         sequence_id: send.sequence_id,
-        // A highest id below the lowest is taken for absent.
+        // A highest sequence id below the first one is treated as absent.
         highest_sequence_id: send.highest_sequence_id.filter(|highest| *highest >= send.sequence_id),
         messages,
         payload,
@@ -250,5 +254,5 @@ fn publish_of(
     })
 }
 
-/// Magic, checksum and metadata size, which the size of a message does not include.
+/// Bytes of the magic number, checksum and metadata size, which do not count towards the message size.
 const BLOCK_HEAD: usize = 10;

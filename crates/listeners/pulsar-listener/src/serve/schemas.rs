@@ -1,4 +1,4 @@
-//! Schemas of topics on the wire.
+//! Handlers for schema commands, and the conversion of schemas to and from the wire format.
 
 use authorization::Right;
 use broker::door::{Object, Schema, SchemaType};
@@ -88,16 +88,17 @@ impl Connection {
     }
 }
 
-/// Of a producer or consumer: `None` for plain bytes.
+/// Converts the schema of a producer or consumer. `None` means raw bytes.
 ///
 /// # Errors
-/// No type that a topic can have.
+/// Fails if the schema type cannot be registered on a topic.
 pub(super) fn schema_of(schema: Option<proto::Schema>) -> Result<Option<Schema>, String> {
     let schema = schema.map(registrable).transpose()?;
     Ok(schema.filter(|schema| schema.kind != SchemaType::None))
 }
 
-/// Whoever asks for a version gets one, also for bytes: the Go client looks it up for every message.
+/// Converts a schema for registration. A raw-bytes schema also gets a version, because the Go client looks the version
+/// up for every message.
 fn registrable(schema: proto::Schema) -> Result<Schema, String> {
     match SchemaType::from_wire(schema.r#type) {
         Some(kind) => Ok(Schema { kind, data: schema.schema_data, properties: properties(schema.properties) }),

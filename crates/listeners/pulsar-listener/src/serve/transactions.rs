@@ -1,4 +1,5 @@
-//! Transactions that are not there: whoever asks for them hears so at once. Where they are switched off, so does whoever runs the broker.
+//! Immediately refuses requests for unknown transactions, or for any transaction while transactions are disabled. The
+//! latter also logs a warning for the operator.
 
 use authorization::Right;
 use broker::door::{BrokerError, BrokerErrorKind, Object, TxnId, is_coordinator};
@@ -10,13 +11,13 @@ use super::super::replies;
 use super::super::resources::Done;
 use super::super::rights::check;
 
-/// The topic, if it stands for a coordinator.
+/// Parses the topic name if it represents a transaction coordinator.
 pub(super) fn coordinator(topic: &str) -> Option<TopicName> {
     TopicName::parse(topic).ok().filter(is_coordinator)
 }
 
 impl Connection {
-    /// Whether a message or an acknowledgement may name the transaction.
+    /// Checks that a message or an acknowledgement may refer to this transaction.
     pub(super) fn check_transaction(&mut self, id: TxnId) -> Result<(), &'static str> {
         if !self.shared.broker.has_transactions() {
             return Err(replies::NO_TRANSACTIONS);
@@ -33,8 +34,11 @@ impl Connection {
         self.answer(replies::no_transactions(request_id));
     }
 
-    /// A client that is built with transactions looks for the coordinators first. Only this refusal ends its start: it would wait
-    /// without end after those of [`Self::refuse_transaction`]. Another broker of the cluster may have what it looks for.
+    /// Handles the lookup of a coordinator while transactions are disabled on this broker. Another broker of the
+    /// cluster may still run it.
+    ///
+    /// A client with transactions enabled looks up the coordinators first, and only a refused lookup makes its startup
+    /// fail. After the errors of [`Self::refuse_transaction`] it would wait forever.
     pub(super) fn look_up_coordinator(&mut self, request_id: u64, topic: TopicName, right: Right) {
         let (broker, standalone) = (self.shared.broker.clone(), self.shared.config.standalone);
         let caller = self.caller.clone();
@@ -55,7 +59,7 @@ impl Connection {
         self.answer(replies::lookup(request_id, self.shared.config.standalone, Err(error)));
     }
 
-    /// Once for each connection.
+    /// Logs a warning about disabled transactions, once per connection.
     fn note_transactions(&mut self) {
         if !std::mem::replace(&mut self.asked_for_transactions, true) {
             let client = self.peer.client_version.as_deref().unwrap_or_default();

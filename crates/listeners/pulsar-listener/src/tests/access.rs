@@ -1,4 +1,4 @@
-//! Who may produce: access modes, and two who want the same name.
+//! Producer access modes, and conflicts over a producer name or a subscription.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn named(producer_id: u64, name: &str, mode: ProducerAccessMode) -> Command {
     .into()
 }
 
-/// `ready`, `queued` or the error.
+/// Formats a response as one line, with `ready`, `queued` or the error code.
 fn line(answer: Command) -> String {
     match answer {
         Command::ProducerSuccess(success) => {
@@ -49,7 +49,7 @@ fn who_waits_is_told_twice() {
             client.say(named(producer_id, name, ProducerAccessMode::WaitForExclusive)).await;
             assert_eq!(line(client.next_command().await), format!("10{producer_id} queued {name} None"));
         }
-        // It no longer wants its turn.
+        // Producer 4 stops waiting.
         let close = |producer_id| proto::CommandCloseProducer { producer_id, request_id: 7, ..Default::default() };
         client.say(Command::CloseProducer(close(4))).await;
         assert_eq!(client.next_type().await, Some(Type::Success));
@@ -69,12 +69,12 @@ fn a_name_is_free_when_the_connection_that_has_it_is_dead() {
         let (mut old, mut new) = (Client::hello(stage.address).await, Client::hello(stage.address).await);
         old.say(named(1, "a", ProducerAccessMode::Shared)).await;
         assert_eq!(line(old.next_command().await), "101 ready a None");
-        // The old one answers, and keeps its name.
+        // The old connection answers the ping and keeps the name.
         new.say(named(2, "a", ProducerAccessMode::Shared)).await;
         assert_eq!(old.next_type().await, Some(Type::Ping));
         old.say(Command::Pong(proto::CommandPong {})).await;
         assert_eq!(line(new.next_command().await), format!("102 {:?}", ServerError::ProducerBusy));
-        // It does not answer, and is gone.
+        // The old connection does not answer and is closed.
         new.say(named(3, "a", ProducerAccessMode::Shared)).await;
         assert_eq!(old.next_type().await, Some(Type::Ping));
         assert_eq!(line(new.next_command().await), "103 ready a None");
@@ -84,7 +84,7 @@ fn a_name_is_free_when_the_connection_that_has_it_is_dead() {
     });
 }
 
-/// Whoever is not there any more keeps nobody out: neither an exclusive consumer, nor one with ranges of keys.
+/// A dead connection does not block a subscription, whether its consumer is exclusive or holds sticky hash ranges.
 #[test]
 fn a_subscription_is_free_when_the_connection_that_has_it_is_dead() {
     use proto::command_subscribe::SubType;
@@ -108,17 +108,17 @@ fn a_subscription_is_free_when_the_connection_that_has_it_is_dead() {
             let (mut old, mut new) = (Client::hello(stage.address).await, Client::hello(stage.address).await);
             old.say(of_type(sub_type, 1)).await;
             assert_eq!(old.next_type().await, Some(Type::Success));
-            // On the same connection there is nobody to ask.
+            // A conflict on the same connection needs no liveness check.
             old.say(of_type(sub_type, 9)).await;
             let Command::Error(error) = old.next_command().await else { panic!("not an error") };
             assert_eq!(error.error(), refusal, "{}", error.message);
-            // The old one answers, and stays.
+            // The old connection answers the ping and stays.
             new.say(of_type(sub_type, 2)).await;
             assert_eq!(old.next_type().await, Some(Type::Ping));
             old.say(Command::Pong(proto::CommandPong {})).await;
             let Command::Error(error) = new.next_command().await else { panic!("not an error") };
             assert_eq!(error.error(), refusal, "{}", error.message);
-            // It does not answer, and is gone.
+            // The old connection does not answer and is closed.
             new.say(of_type(sub_type, 3)).await;
             assert_eq!(old.next_type().await, Some(Type::Ping));
             assert_eq!(new.next_type().await, Some(Type::Success));
@@ -151,7 +151,7 @@ fn more_than_a_connection_may_have_in_flight_is_dropped_in_order() {
                 other => panic!("receipt names {other:?}"),
             }
         }
-        // How many fit depends on who is faster; what came at once cannot have fitted.
+        // The exact number depends on timing, but a burst of 100 cannot fit completely.
         assert!((1..=97).contains(&dropped), "{dropped} dropped");
     });
 }

@@ -1,4 +1,4 @@
-//! A client that says what it is told to, right or wrong.
+//! A raw protocol client for tests, which sends any command or bytes, valid or not.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(super) struct Client {
     received: BytesMut,
 }
 
-/// What a server did next.
+/// The next event from the server.
 #[derive(Debug, PartialEq)]
 pub(super) enum Next {
     Frame(Box<Frame>),
@@ -30,7 +30,7 @@ impl Client {
         Self { stream: TcpStream::connect(address).await.unwrap(), received: BytesMut::new() }
     }
 
-    /// Connected and past the handshake.
+    /// Connects and completes the handshake.
     pub(super) async fn hello(address: SocketAddr) -> Self {
         let mut client = Self::connect(address).await;
         client.say(hello(21)).await;
@@ -39,7 +39,7 @@ impl Client {
     }
 
     pub(super) async fn write(&mut self, bytes: &[u8]) {
-        // The server may have hung up already; what it said before is still there to be read.
+        // The server may have closed the connection already. Its earlier responses can still be read.
         let _ = self.stream.write_all(bytes).await;
     }
 
@@ -61,7 +61,7 @@ impl Client {
         self.say_with_payload(send(producer_id, sequence_id), block.bytes()).await;
     }
 
-    /// No more will come from this side.
+    /// Shuts down the write side of the socket.
     pub(super) async fn finish(&mut self) {
         let _ = self.stream.shutdown().await;
     }
@@ -73,7 +73,7 @@ impl Client {
                 return Next::Frame(Box::new(frame));
             }
             let read = timeout(DEADLINE, self.stream.read_buf(&mut self.received)).await.expect("the server is silent");
-            // A reset is a way of closing, too.
+            // A connection reset also counts as closed.
             if read.unwrap_or(0) == 0 {
                 return Next::Closed;
             }
@@ -87,7 +87,7 @@ impl Client {
         }
     }
 
-    /// `None`: closed.
+    /// The type of the next command, or `None` if the connection is closed.
     pub(super) async fn next_type(&mut self) -> Option<Type> {
         match self.next().await {
             Next::Frame(frame) => Some(frame.command.command_type()),
@@ -95,13 +95,13 @@ impl Client {
         }
     }
 
-    /// Whether the server answers a PING within the deadline.
+    /// Asserts that the server answers a PING within the deadline.
     pub(super) async fn assert_alive(&mut self) {
         self.say(Command::Ping(proto::CommandPing {})).await;
         assert_eq!(self.next_type().await, Some(Type::Pong));
     }
 
-    /// Nothing comes for a while.
+    /// Asserts that the server sends nothing for the duration `wait`.
     pub(super) async fn assert_silent(&mut self, wait: Duration) {
         assert!(self.received.is_empty());
         let read = timeout(wait, self.stream.read_buf(&mut self.received)).await;

@@ -1,4 +1,4 @@
-//! Where consumers begin.
+//! The position at which a consumer starts: pattern consumers on new topics, and seeks by time.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::super::NativeConfig;
 use super::client::{Client, hello, subscribe};
 use super::stage::{Stage, on_stage, until};
 
-/// A new topic with messages.
+/// Creates a topic and publishes `messages` messages to it.
 async fn filled(stage: &Stage, topic: &str, messages: u64) {
     let mut client = Client::hello(stage.address).await;
     client.open_producer(1, topic).await;
@@ -32,7 +32,7 @@ async fn list(client: &mut Client, hash: Option<&str>) {
     assert_eq!(client.next_type().await, Some(Type::GetTopicsOfNamespaceResponse));
 }
 
-/// What clients tell of a consumer.
+/// The fields that a client library sends for a consumer.
 #[derive(Clone, Copy, Debug)]
 struct Said {
     library: &'static str,
@@ -55,7 +55,7 @@ async fn connect(stage: &Stage, said: Said) -> Client {
     client
 }
 
-/// How many messages a new subscription to the end of a topic has before it.
+/// The backlog of a new subscription that asks for the latest position.
 async fn backlog_from_latest(stage: &Stage, client: &mut Client, said: Said, topic: &str) -> u64 {
     let request = proto::CommandSubscribe {
         topic: topic.into(),
@@ -80,7 +80,7 @@ async fn backlog_from_latest(stage: &Stage, client: &mut Client, said: Said, top
 fn a_consumer_of_a_pattern_misses_nothing_of_a_topic_that_it_hears_of_late() {
     on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
         filled(&stage, "old", 3).await;
-        // Times are compared by the millisecond.
+        // Times are compared with millisecond resolution.
         let a_little_later = async || tokio::time::sleep(Duration::from_millis(2)).await;
         a_little_later().await;
         let mut clients = Vec::new();
@@ -93,20 +93,20 @@ fn a_consumer_of_a_pattern_misses_nothing_of_a_topic_that_it_hears_of_late() {
         filled(&stage, "new", 5).await;
         filled(&stage, "new-partition-1", 5).await;
         for (said, lister, other) in &mut clients {
-            // A consumer of this very topic means its end.
+            // A single-topic consumer starts at the end.
             let single = Said { name: "its own", force_topic_creation: None, ..*said };
             assert_eq!(backlog_from_latest(&stage, other, single, "new").await, 0, "{single:?}");
             a_little_later().await;
             list(lister, None).await;
-            // It may subscribe on another connection.
+            // The client may subscribe on a different connection from the one that listed.
             for client in [lister, other] {
                 assert_eq!(backlog_from_latest(&stage, client, *said, "new").await, 5, "{said:?}");
                 assert_eq!(backlog_from_latest(&stage, client, *said, "old").await, 0, "{said:?}");
                 if said.library == JAVA.library {
-                    // The same consumer, of a partition that was added.
+                    // The same pattern consumer subscribes to a partition that was added.
                     let again = Said { force_topic_creation: Some(true), ..*said };
                     assert_eq!(backlog_from_latest(&stage, client, again, "new-partition-1").await, 5, "{again:?}");
-                    // Another one of that name, of this very topic.
+                    // A single-topic consumer with the same name starts at the end.
                     assert_eq!(backlog_from_latest(&stage, client, again, "new").await, 0, "{again:?}");
                 }
                 let reader = Said { durable: false, force_topic_creation: None, ..*said };
@@ -115,12 +115,12 @@ fn a_consumer_of_a_pattern_misses_nothing_of_a_topic_that_it_hears_of_late() {
         }
         drop(clients);
         until("the connections are closed", async || stage.door.stats().active == 0).await;
-        // Who comes now knows both topics from the beginning.
+        // A new client has both topics on its first list.
         for said in ALL {
             let mut client = connect(&stage, said).await;
             list(&mut client, None).await;
             assert_eq!(backlog_from_latest(&stage, &mut client, said, "new").await, 0, "{said:?}");
-            // Who comes back with a list does not.
+            // For a client that reconnects with an older list, the topic is new.
             let mut client = connect(&stage, Said { library: "another", ..said }).await;
             list(&mut client, Some("00000000")).await;
             let said = Said { force_topic_creation: Some(false), ..said };
@@ -133,7 +133,8 @@ fn a_consumer_of_a_pattern_misses_nothing_of_a_topic_that_it_hears_of_late() {
 fn who_wants_a_topic_only_if_it_exists_need_not_follow_a_pattern() {
     on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
         filled(&stage, "new", 5).await;
-        // The Java client says so only then. It may have its list from elsewhere.
+        // The Java client disables auto-creation only for pattern consumers. It may have got its list from another
+        // broker.
         for (library, expected) in [(JAVA.library, 5), ("another", 0), (PYTHON.library, 0)] {
             let said = Said { library, ..JAVA };
             let mut client = connect(&stage, said).await;
@@ -161,7 +162,7 @@ fn times_have_a_sign() {
             assert_eq!(client.next_type().await, Some(Type::Success));
             assert_eq!(stage.stats("t").await.subscriptions["sub"].msg_backlog, expected, "{time_ms}");
         }
-        // No time to go back by.
+        // A negative rollback duration is ignored.
         let Command::Subscribe(mut request) = subscribe(1, "t") else { unreachable!() };
         request.start_message_rollback_duration_sec = Some(-60i64 as u64);
         client.say(*request).await;

@@ -1,4 +1,4 @@
-//! Who is let in, and for how long.
+//! Authentication and credential refresh.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -17,7 +17,8 @@ use super::stage::on_stage;
 
 const SECRET: &str = "a secret of thirty-two bytes, ok";
 
-/// `user` has the password `secret`; tokens are signed with [`SECRET`].
+/// A configuration with authentication enabled. `user` has the password `secret`, and tokens are signed with
+/// [`SECRET`].
 pub(super) fn guarded(proxies: ProxySettings) -> NativeConfig {
     let class = |name| format!("org.apache.pulsar.broker.authentication.AuthenticationProvider{name}");
     let settings = Settings {
@@ -33,7 +34,7 @@ pub(super) fn guarded(proxies: ProxySettings) -> NativeConfig {
 }
 
 pub(super) fn token(role: &str, valid: Option<Duration>) -> String {
-    #[expect(clippy::disallowed_methods, reason = "a token of today")]
+    #[expect(clippy::disallowed_methods, reason = "the token's expiry must be relative to the real clock")]
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let end = valid.map_or(String::new(), |valid| format!(r#","exp":{}"#, (now + valid).as_secs_f64()));
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
@@ -54,7 +55,7 @@ pub(super) fn connect(method: &str, data: impl Into<Vec<u8>>) -> proto::CommandC
     }
 }
 
-/// `connected`, or what the client is told instead before the connection ends.
+/// Returns `connected`, or the error that the client receives before the connection closes.
 async fn outcome(client: &mut Client) -> String {
     match client.next_command().await {
         Command::Connected(_) => "connected".to_owned(),
@@ -88,7 +89,7 @@ fn who_is_let_in() {
             (connect("token", vec![b'x'; 1 << 20]), &refused),
             (connect("token", token("reader", Some(Duration::ZERO))), &refused),
             (connect("basic", "user:wrong"), &refused),
-            (connect("tls", ""), &refused), // There is no TLS here.
+            (connect("tls", ""), &refused), // This port does not use TLS.
             (connect("none", ""), &refused),
             (connect("\u{1b}[31m", "x"), &refused),
             (proto::CommandConnect { client_version: "old".into(), ..Default::default() }, &refused),
@@ -103,11 +104,11 @@ fn who_is_let_in() {
             client.say(connect.clone()).await;
             assert_eq!(outcome(&mut client).await, expected, "{connect:?}");
         }
-        // Its rest is not waited for.
+        // An oversized frame is refused without waiting for its body.
         let mut client = Client::connect(stage.address).await;
         client.write(&(1u32 << 20).to_be_bytes()).await;
         assert_eq!(outcome(&mut client).await, refused);
-        // Nothing is served before it is known who asks.
+        // No request is served before authentication.
         let mut client = Client::connect(stage.address).await;
         client.say(connect("basic", "user:wrong")).await;
         client.say(proto::CommandLookupTopic { topic: "t".into(), request_id: 1, ..Default::default() }).await;
@@ -135,7 +136,7 @@ fn those_for_whom_a_proxy_asks_prove_themselves() {
     });
 }
 
-/// What the client does when it is asked for new credentials, and whether it stays.
+/// Each case is the client's response to a refresh challenge, and whether its connection stays open.
 #[test]
 fn credentials_end() {
     on_stage(BrokerConfig::default(), guarded(ProxySettings::default()), async |stage| {
@@ -158,7 +159,7 @@ fn credentials_end() {
             }
             client.say(proto::CommandLookupTopic { topic: "t".into(), request_id: 1, ..Default::default() }).await;
             let mut last = Next::Closed;
-            // Whoever stays hears nothing more; the others hear the end.
+            // An accepted client receives nothing after the lookup response. The others see the connection close.
             while let Ok(next) =
                 tokio::time::timeout(Duration::from_secs(if stays { 4 } else { 30 }), client.next()).await
             {

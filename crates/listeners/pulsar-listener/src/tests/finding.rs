@@ -1,4 +1,4 @@
-//! Finding topics: lookup, partitions, lists; and what is not there.
+//! Topic discovery: lookup, partition metadata, topic lists and watchers, including for topics that do not exist.
 
 use broker::{BrokerConfig, TopicType};
 use pulsar_proto::Command;
@@ -17,7 +17,7 @@ fn partitions(topic: &str) -> Command {
     proto::CommandPartitionedTopicMetadata { topic: topic.into(), request_id: 7, ..Default::default() }.into()
 }
 
-/// In one line, as a test wants to compare it.
+/// Formats a response as one line for comparison.
 fn line(answer: Command) -> String {
     let error = |code: Option<i32>| code.map(|code| ServerError::try_from(code).unwrap());
     match answer {
@@ -86,7 +86,7 @@ fn what_may_not_come_into_being_is_not_found() {
         check(&mut client, partitions("missing"), "Failed(true) TopicNotFound").await;
         check(&mut client, producer(1, "missing"), "TopicNotFound").await;
         check(&mut client, subscribe(1, "missing"), "TopicNotFound").await;
-        // The ids are free, and the connection is as good as before.
+        // The ids are free again, and the connection still works.
         check(&mut client, producer(1, "missing"), "TopicNotFound").await;
         check(&mut client, producer(1, "persistent://public/nowhere/t"), "TopicNotFound").await;
         client.assert_alive().await;
@@ -145,7 +145,7 @@ fn lists_are_filtered_by_short_patterns() {
         check(&mut client, matching("public/default/a.*", Some(&hash)), &format!("[] {hash} changed=false")).await;
         check(&mut client, matching("public/default/b", None), &expected(&[names[1]]).0).await;
         check(&mut client, matching("(", None), "UnknownError").await;
-        // Too long to be looked at: the client applies it.
+        // The pattern is too long for the broker, so the client has to apply it.
         let long = format!("public/default/{}", "a".repeat(50));
         check(&mut client, matching(&long, None), &expected(&[passing, names[0], names[1]]).0).await;
     });
@@ -172,7 +172,7 @@ fn watchers_hear_of_topics_that_come_and_go() {
         assert_eq!((listed.request_id, listed.watcher_id), (7, 1));
         assert_eq!((listed.topic, listed.topics_hash), (vec![a.clone()], hash.clone()));
         check(&mut client, watch(1, None), "ServiceNotReady").await;
-        // The client knows them already.
+        // The client already has the list.
         client.say(watch(2, Some(hash))).await;
         let Command::WatchTopicListSuccess(listed) = client.next_command().await else { panic!("no list") };
         assert!(listed.topic.is_empty());

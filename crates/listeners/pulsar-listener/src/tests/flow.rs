@@ -1,4 +1,4 @@
-//! What comes in goes out, and what cannot go on waits without harm.
+//! Message flow through the listener: publishing, delivery, back-pressure, keepalive and shutdown.
 
 use std::time::Duration;
 
@@ -118,7 +118,7 @@ fn too_many_unanswered_publishes_stop_the_reading_and_half_of_them_start_it_agai
     });
 }
 
-/// Clients cut chunks by their payload alone: one with its metadata may be larger than a message.
+/// Clients size chunks by the payload alone, so a chunk with its metadata may exceed the maximum message size.
 #[test]
 fn only_chunks_may_be_larger_than_a_message() {
     let config = BrokerConfig { max_message_bytes: 1000, ..BrokerConfig::default() };
@@ -149,7 +149,7 @@ fn the_publish_buffer_stops_all_who_publish_until_there_is_room() {
         stage.bookie.hold(true);
         for (index, client) in clients.iter_mut().enumerate() {
             client.publish(1, 0, &vec![7; 140_000]).await;
-            // Else the beginnings of the others may take the room of the second.
+            // Otherwise the partial frames of later clients could take the memory that the second one needs.
             if index < 2 {
                 until("it is read whole", async || stage.bookie.held() == index + 1).await;
             }
@@ -157,9 +157,9 @@ fn the_publish_buffer_stops_all_who_publish_until_there_is_room() {
         until("the buffer is full", async || stage.bookie.held() == 2).await;
         until("the others are paused", async || stage.door.stats().paused == 7 || stage.door.stats().paused == 8).await;
         assert!(stage.door.publish_buffer_bytes() <= 400_000);
-        // Whoever does not publish does not wait for them.
+        // A connection without producers is not paused.
         Client::hello(stage.address).await.assert_alive().await;
-        // As each gets its receipt, another gets its turn.
+        // Each receipt frees memory for the next client.
         for _ in 0..8 {
             until("one waits for its receipt", async || stage.bookie.held() > 0).await;
             stage.bookie.release(1);
@@ -171,7 +171,7 @@ fn the_publish_buffer_stops_all_who_publish_until_there_is_room() {
     });
 }
 
-/// Peers that announce large frames and fall silent hold next to nothing, and keep nobody from publishing.
+/// Peers that announce large frames and then stall hold almost no memory and do not block publishing.
 #[test]
 fn announced_frames_that_do_not_come_stop_nobody() {
     let config =
@@ -196,7 +196,8 @@ fn announced_frames_that_do_not_come_stop_nobody() {
     });
 }
 
-/// Peers that send most of a frame hold what they sent, and are sent away when others need it.
+/// Peers that stall after most of a frame hold the memory for what they sent, and are disconnected when other
+/// connections need it.
 #[test]
 fn half_frames_are_given_up_when_others_wait_for_their_memory() {
     let config =
@@ -230,12 +231,12 @@ fn a_lost_connection_gives_back_what_it_held() {
         stage.bookie.hold(true);
         client.publish(1, 0, &[1; 1000]).await;
         until("a publish waits", async || stage.bookie.held() == 1).await;
-        // The connection counts it at the end of its turn, perhaps on another thread.
+        // The connection charges the publish at the end of its loop iteration, possibly on another thread.
         until("it is counted", async || stage.door.publish_buffer_bytes() > 1000).await;
         drop(client);
         until("the connection has ended", async || stage.door.stats().active == 0).await;
         assert_eq!(stage.door.publish_buffer_bytes(), 0);
-        stage.bookie.hold(false); // The receipt finds nobody, and nobody minds.
+        stage.bookie.hold(false); // The receipt has no connection to go to and is dropped.
         until("its producer and consumer are gone", async || {
             let stats = stage.stats("t").await;
             stats.publishers.is_empty() && stats.subscriptions["sub"].consumers.is_empty()
@@ -263,7 +264,7 @@ fn whoever_is_closed_by_the_broker_may_still_have_messages_on_the_way() {
         client.say(flow(2, 10)).await;
         client.assert_alive().await;
         assert_eq!(stage.entries("t").await, 0);
-        // And it may come back under the same id.
+        // The client may reopen the producer with the same id.
         client.open_producer(1, "t").await;
         client.publish(1, 0, b"again").await;
         assert_eq!(client.next_type().await, Some(Type::SendReceipt));
@@ -292,7 +293,7 @@ fn receipts_come_before_a_topic_is_unloaded() {
         let broker = stage.broker.clone();
         let name = pulsar_proto::TopicName::parse("t").unwrap();
         let unloading = tokio::spawn(async move { broker.unload_topic(&name).await });
-        // It takes no more: this one is sent again after the client has come back.
+        // The topic accepts no more publishes, so the client resends this one after it reconnects.
         while takes_producers(&mut client).await {}
         client.publish(1, 5, b"x").await;
         stage.bookie.hold(false);
@@ -308,7 +309,7 @@ fn receipts_come_before_a_topic_is_unloaded() {
     });
 }
 
-/// Whether the topic takes a new producer, which it does not once it is being closed.
+/// Whether the topic accepts a new producer. It does not once it is closing.
 async fn takes_producers(client: &mut Client) -> bool {
     client.say(producer(2, "t")).await;
     match client.next_command().await {
@@ -345,7 +346,7 @@ fn close_is_answered_after_the_receipts() {
             got.push(client.next_type().await.unwrap());
         }
         assert_eq!(got.len(), 6);
-        // Its id is unknown from now on.
+        // The producer id is now unknown.
         client.publish(1, 5, b"x").await;
         assert_eq!(client.next().await, Next::Closed);
     });
@@ -355,7 +356,7 @@ fn close_is_answered_after_the_receipts() {
 fn two_requests_for_one_id() {
     on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
         let mut client = Client::hello(stage.address).await;
-        // In one write, so that the second comes while the first is under way.
+        // Send everything in one write, so that each second request arrives while the first is in progress.
         let mut bytes = bytes::BytesMut::new();
         for command in [producer(1, "t"), producer(1, "t"), subscribe(2, "t"), subscribe(2, "t")] {
             pulsar_proto::frame::encode_command(command, &mut bytes);
@@ -417,7 +418,7 @@ fn a_peer_we_do_not_read_is_not_called_silent() {
         stage.bookie.release(1);
         let mut got = Vec::new();
         while got.last() != Some(&Type::SendReceipt) {
-            got.push(client.next_type().await.expect("closed although it was us who did not read"));
+            got.push(client.next_type().await.expect("the connection was closed although the broker was the one not reading"));
         }
     });
 }
@@ -427,7 +428,7 @@ fn a_stop_does_not_wait_long_for_peers_that_do_not_hang_up() {
     on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
         let _deaf = Client::hello(stage.address).await;
         let stopped = timeout(Duration::from_millis(700), stage.door.stop()).await;
-        stopped.expect("a restart takes no second because of a peer");
+        stopped.expect("a peer must not delay shutdown by a second");
     });
 }
 
@@ -441,10 +442,10 @@ fn who_looks_for_a_coordinator_of_transactions_is_refused_at_once() {
             client.say(proto::CommandLookupTopic { topic, request_id: 7, ..Default::default() }).await;
             let Command::LookupTopicResponse(answer) = client.next_command().await else { panic!("not an answer") };
             assert_eq!((answer.request_id, answer.response()), (7, LookupType::Failed));
-            // Clients try again after most others.
+            // Clients retry after most other error codes.
             assert_eq!(answer.error(), proto::ServerError::NotAllowedError);
         }
-        assert_eq!(stage.broker.owned_bundles(), [""; 0], "another broker may have them yet");
+        assert_eq!(stage.broker.owned_bundles(), [""; 0], "the coordinators' bundles must stay free for another broker");
     });
 }
 
@@ -454,15 +455,15 @@ fn what_is_stored_when_the_broker_stops_has_its_receipt() {
         let mut client = Client::hello(stage.address).await;
         client.open_producer(1, "t").await;
         client.open_consumer(2, "t").await;
-        // More than the socket takes lies before the receipts, to a consumer that reads nothing yet.
+        // The consumer reads nothing yet, so more output than the socket accepts is queued ahead of the receipts.
         client.say(flow(2, 1000)).await;
         let large = vec![0; 1024 * 1024];
         for sequence_id in 0..10 {
             client.publish(1, sequence_id, &large).await;
         }
-        // Else some of them would be held, and counted for small ones that have not come yet.
+        // Otherwise some large messages would be held, and be counted as small ones that have not arrived yet.
         until("the large ones are stored", async || stage.entries("t").await == 10).await;
-        let Stage { door, broker, bookie, .. } = stage;
+        let Stage { door: server, broker, bookie, .. } = stage;
         bookie.hold(true);
         for sequence_id in 10..20 {
             client.publish(1, sequence_id, b"x").await;
@@ -470,7 +471,7 @@ fn what_is_stored_when_the_broker_stops_has_its_receipt() {
         until("they are on their way", async || bookie.held() >= 10).await;
         let stopping = tokio::spawn(async move {
             broker.send_clients_away().await;
-            door.stop().await;
+            server.stop().await;
         });
         sleep(Duration::from_millis(50)).await;
         client.publish(1, 20, b"too late").await;
@@ -494,13 +495,13 @@ fn what_is_stored_when_the_broker_stops_has_its_receipt() {
 #[test]
 fn stopping_ends_every_connection() {
     on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let Stage { door, address, .. } = stage;
+        let Stage { door: server, address, .. } = stage;
         let mut client = Client::hello(address).await;
         client.open_producer(1, "t").await;
         let idle = Client::connect(address).await;
-        until("both are known", async || door.stats().active == 2).await;
-        let stats = door.stats_source();
-        let stopped = tokio::spawn(door.stop());
+        until("both are known", async || server.stats().active == 2).await;
+        let stats = server.stats_source();
+        let stopped = tokio::spawn(server.stop());
         assert_eq!(client.next().await, Next::Closed);
         drop((client, idle));
         stopped.await.unwrap();
@@ -545,7 +546,7 @@ fn after_a_seek_only_clients_that_can_are_told_to_come_back_at_once() {
             [("Pulsar-CPP-v4.2.0", true), ("Pulsar-Java-v4.0.1", false), ("Pulsar Go 0.14.0", false)]
         {
             let mut client = Client::connect(stage.address).await;
-            let Command::Connect(mut connect) = hello(21).into() else { unreachable!("it says so") };
+            let Command::Connect(mut connect) = hello(21).into() else { unreachable!("the command is a CONNECT") };
             connect.client_version = client_version.to_owned();
             client.say(Command::Connect(connect)).await;
             assert_eq!(client.next_type().await, Some(Type::Connected));
@@ -555,7 +556,8 @@ fn after_a_seek_only_clients_that_can_are_told_to_come_back_at_once() {
             assert_eq!(close.request_id, NO_REQUEST);
             let url = at_once.then(|| BrokerConfig::default().service_url);
             assert_eq!(close.assigned_broker_service_url, url, "{client_version}");
-            // Back before the seek is answered: it is let in behind the answer, and gets what was sought.
+            // The consumer resubscribes before the seek is answered. It is accepted after that response and starts at
+            // the new position.
             client.say(subscribe(5, "t")).await;
             assert_eq!(client.next_type().await, Some(Type::Success));
             assert_eq!(client.next_type().await, Some(Type::Success));

@@ -1,4 +1,4 @@
-//! What strangers and broken clients send, and what each of them gets.
+//! Malformed and invalid input from untrusted or broken clients, and the expected response to each.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ enum When {
 
 use When::{AtOnce, Connected};
 
-/// Sends `bytes`, and compares what comes back: `Type`, `Type:ServerError` for refusals, and at last `closed` or `open`.
+/// Builds a WATCH_TOPIC_LIST command.
 fn watcher(namespace: &str, pattern: &str) -> Command {
     Command::WatchTopicList(proto::CommandWatchTopicList {
         request_id: 1,
@@ -35,6 +35,8 @@ fn watcher(namespace: &str, pattern: &str) -> Command {
     })
 }
 
+/// Sends `bytes` and compares the responses with `expected`: `Type` for each response, `Type:ServerError` for an error,
+/// and finally `closed` or `open`.
 async fn check(address: std::net::SocketAddr, what: &str, when: When, bytes: &[u8], expected: &str) {
     let mut client = match when {
         AtOnce => Client::connect(address).await,
@@ -46,9 +48,9 @@ async fn check(address: std::net::SocketAddr, what: &str, when: When, bytes: &[u
         }
     };
     client.write(bytes).await;
-    // Whoever is still served answers this; PING is tolerated in every state.
+    // A connection that is still open answers this, because PING is accepted in every state.
     client.say(Command::Ping(proto::CommandPing {})).await;
-    // Answers of a shard may come before or after that one.
+    // Responses from a shard may arrive before or after the PONG.
     let (mut got, mut end) = (Vec::new(), None);
     while end.is_none() || got.len() + 1 < expected.split(' ').count() {
         match client.next().await {
@@ -138,7 +140,7 @@ fn message(send: proto::CommandSend, payload: &[u8]) -> Vec<u8> {
     bytes.to_vec()
 }
 
-/// A frame around the bytes of a command.
+/// Wraps the bytes of a command in a frame.
 fn framed(command: &[u8]) -> Vec<u8> {
     let size = command.len() as u32;
     [&(size + 4).to_be_bytes()[..], &size.to_be_bytes(), command].concat()
@@ -377,7 +379,7 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
             })),
             "Success open",
         ),
-        // ---- finding topics
+        // ---- topic discovery
         (
             "lookup, bad name",
             Connected,
@@ -411,7 +413,7 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
             }),
             "LookupResponse:ServiceNotReady open",
         ),
-        // ---- what is not there
+        // ---- schemas, unsupported features and watchers
         ("producer with a schema", Connected, said(with_schema(text)), "ProducerSuccess open"),
         (
             "producer with a schema without its text",
@@ -509,7 +511,7 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
 
 #[test]
 fn each_gets_what_it_deserves_and_nobody_else_notices() {
-    // The bystander says nothing by itself, not even that it is there.
+    // The bystander does not answer pings, so liveness checks are disabled.
     let config = BrokerConfig { connection_liveness_check_timeout: Duration::ZERO, ..BrokerConfig::default() };
     on_stage(config, NativeConfig::default(), async |stage| {
         let mut bystander = Client::hello(stage.address).await;
@@ -577,13 +579,13 @@ fn a_frame_cut_anywhere_harms_nobody() {
             while client.next().await != Next::Closed {}
         }
         assert_eq!(stage.entries("cut").await, 0);
-        // The same bytes one by one are as good as all at once.
+        // Sending the same bytes one at a time works like sending them all at once.
         let mut client = Client::connect(stage.address).await;
         for byte in &whole {
             client.write(&[*byte]).await;
         }
         assert_eq!(client.next_type().await, Some(Type::Connected));
-        // SEND before the producer is open is a breach.
+        // A SEND that arrives before the producer is open is a protocol violation.
         assert!(matches!(client.next_type().await, Some(Type::ProducerSuccess) | None));
     });
 }
@@ -624,20 +626,20 @@ fn whoever_says_nothing_keeps_nobody_out() {
         let mut silent = Vec::new();
         for count in 0..500 {
             let mut client = Client::connect(stage.address).await;
-            // Some have begun to say who they are.
+            // Some of them send the start of a CONNECT.
             client.write(&said(hello(21))[..count % 10]).await;
             silent.push(client);
         }
         let mut second = Client::hello(stage.address).await;
         first.open_producer(1, "among-strangers").await;
         second.open_consumer(1, "among-strangers").await;
-        // The oldest went for the newest.
+        // The oldest connections were evicted for the newest.
         for client in &mut silent[..500 - HALF_OPEN] {
             assert_eq!(client.next().await, Next::Closed);
         }
         let few = || async { stage.door.stats().active <= 2 + HALF_OPEN as u64 };
         until("only the newest are left", few).await;
-        // The newest of all had said nine bytes.
+        // The newest connection has already sent nine bytes.
         let last = silent.last_mut().unwrap();
         last.write(&said(hello(21))[9..]).await;
         assert_eq!(last.next_type().await, Some(Type::Connected));

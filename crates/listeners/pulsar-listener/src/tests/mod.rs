@@ -1,4 +1,4 @@
-//! The door through a real socket, in front of a whole broker on storage in memory.
+//! Tests of the listener through a real socket, against a complete broker with in-memory storage.
 
 mod access;
 mod client;

@@ -1,4 +1,4 @@
-//! Topics that move, and connections that follow their topics.
+//! Topics that are unloaded, and connections that move to the thread of their topics.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ fn a_producer_hears_where_its_topic_is_when_that_serves_again() {
                 let Command::CloseProducer(close) = client.next_command().await else { panic!("not closed") };
                 match close.assigned_broker_service_url {
                     Some(owner) => assert_eq!(owner, stage.broker.config().service_url),
-                    None => return assert!(began.elapsed() >= Duration::from_secs(1), "only a slow move names nobody"),
+                    None => return assert!(began.elapsed() >= Duration::from_secs(1), "only a slow move may omit the new owner"),
                 }
                 client.open_producer(1, "t").await;
                 client.publish(1, round, b"x").await;
@@ -53,7 +53,7 @@ fn where_nothing_is_kept_producers_are_not_back_before_consumers() {
 #[test]
 fn nothing_is_lost_when_a_connection_changes_threads() {
     on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        // They are dealt to the two threads, so one of them is not with the topic.
+        // The connections are assigned to the two threads round-robin, so one of them is not on the topic's thread.
         let (mut producer, mut consumer) = (Client::hello(stage.address).await, Client::hello(stage.address).await);
         producer.open_producer(1, "t").await;
         consumer.open_consumer(1, "t").await;
@@ -68,9 +68,9 @@ fn nothing_is_lost_when_a_connection_changes_threads() {
             if since_the_move == 20 {
                 return stage.door.stop().await;
             }
-            // The topic's thread has time to spare.
+            // Leave the topic's thread with spare capacity.
             sleep(Duration::from_millis(5)).await;
         }
-        panic!("nobody has moved");
+        panic!("no connection has moved");
     });
 }

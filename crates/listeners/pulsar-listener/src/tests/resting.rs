@@ -1,4 +1,4 @@
-//! Producers under limits: they rest, and nobody else does.
+//! Publish rate limits: only the producers that exceed a limit are throttled.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::stage::{Stage, on_stage, until};
 const SLOW: &str = "persistent://public/slow/t";
 
 impl Stage {
-    /// Of each topic of that namespace, a second; -1: no limit.
+    /// Sets the publish rate limit of each topic in `public/slow`, in messages per second. -1 means no limit.
     async fn limit(&self, messages: i64) {
         let namespace = NamespaceName::parse("public/slow").unwrap();
         if self.broker.namespace(&namespace).await.unwrap().is_none() {
@@ -34,7 +34,7 @@ impl Stage {
         .await;
     }
 
-    /// A client whose producer 1 has sent so much that it rests for a quarter of an hour.
+    /// Returns a client whose producer 1 has sent so much that it is throttled for 15 minutes.
     async fn tired(&self, topic: &str) -> Client {
         self.limit(1).await;
         let mut client = Client::hello(self.address).await;
@@ -95,7 +95,7 @@ fn little_waits_in_memory_and_the_rest_in_the_socket() {
             until("the connection is paused", async || stage.door.stats().paused == 1).await;
             assert!(stage.door.publish_buffer_bytes() < 1 << 20, "{size} bytes");
             stage.limit(-1).await;
-            // The answer to the ping comes anywhere between receipts, which are said by others.
+            // The PONG may arrive anywhere among the receipts, which come from a shard.
             let (mut receipts, mut pongs) = (Vec::new(), 0);
             for _ in 0..count {
                 match client.next_command().await {
@@ -148,11 +148,11 @@ fn who_comes_back_finds_the_name_free() {
         };
         let mut again = Client::hello(stage.address).await;
         again.say(named(1)).await;
-        assert_eq!(again.next_type().await, Some(Type::Error), "its first connection is there");
+        assert_eq!(again.next_type().await, Some(Type::Error), "the first connection is still open");
         drop(client);
         again.say(named(2)).await;
         assert_eq!(again.next_type().await, Some(Type::ProducerSuccess));
-        // It sends again what had no receipt.
+        // The held publishes were not stored. The client resends those without a receipt.
         assert_eq!(stage.entries(SLOW).await, 1);
     });
 }

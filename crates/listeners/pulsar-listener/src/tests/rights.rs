@@ -1,4 +1,5 @@
-//! Who may do what on the wire: every command with six roles, rights that are taken away, and the page that lists them.
+//! Authorization in the binary protocol: every command with six roles, revoked permissions, and the table of commands
+//! in `docs/rights.md`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,14 +19,14 @@ use super::stage::{Stage, on_stage};
 
 const TOPIC: &str = "persistent://t/n/x";
 
-/// What clients send.
+/// Every command that clients send, with the permission that it requires.
 fn commands() -> impl Iterator<Item = (Type, Right)> {
     let kinds = (0..256).filter_map(|number| Type::try_from(number).ok());
     kinds.filter_map(|kind| Some((kind, right_of(kind)?)))
 }
 
-/// Runs `test` with tenant `t` of `admin`, where `producer` may produce and `consumer` consume, and tenant `o` of `other-admin`.
-/// `consumer` may also use transactions.
+/// Runs `test` with authorization enabled. Tenant `t` is administered by `admin` and tenant `o` by `other-admin`. In
+/// `t/n`, the role `producer` may produce and the role `consumer` may consume. `consumer` may also use transactions.
 fn with_rights(test: impl AsyncFnOnce(Stage)) {
     let authorization =
         Authorization { super_users: BTreeSet::from(["root".to_owned(), "proxy".to_owned()]), wildcards: false };
@@ -54,7 +55,7 @@ fn namespace() -> NamespaceName {
     NamespaceName::parse("t/n").unwrap()
 }
 
-/// From now on these are all grants.
+/// Replaces all grants of the namespace `t/n`.
 async fn grant(stage: &Stage, all: &[(&str, &str)]) {
     grant_in(stage, &namespace(), all).await;
 }
@@ -78,7 +79,7 @@ async fn client(stage: &Stage, role: &str) -> Client {
     client
 }
 
-/// What a client sends to `topic` or its namespace.
+/// Builds a command of this type for `topic` or its namespace.
 fn sample(kind: Type, topic: &str) -> Command {
     let schema = proto::Schema { r#type: proto::schema::Type::String as i32, ..Default::default() };
     let topic = topic.to_owned();
@@ -112,11 +113,11 @@ fn sample(kind: Type, topic: &str) -> Command {
             }
             .into(),
         ),
-        kind => panic!("{kind:?} takes a right, and is not tried"),
+        kind => panic!("{kind:?} requires a permission but has no sample command"),
     }
 }
 
-/// The refusal for want of a right, if it was one.
+/// Returns the error message if the response is an authorization failure.
 fn refusal(answer: &Command) -> Option<String> {
     let (error, message) = match answer {
         Command::Error(error) => (Some(error.error), Some(error.message.clone())),
@@ -179,26 +180,26 @@ fn there_is_no_way_around() {
         };
         let events = "persistent://t/n/__change_events";
         for (role, command, is_refused) in [
-            // A producer that brings a subscription along.
+            // A producer with an initial subscription.
             ("producer", first("s"), true),
             ("producer", first(""), false),
             ("admin", first("s"), false),
-            // What brokers keep for themselves.
+            // System topics.
             ("producer", producer(1, events), true),
             ("admin", producer(1, events), true),
             ("consumer", subscribe(1, events), true),
             ("admin", subscribe(1, "persistent://t/n/__transaction_buffer_snapshot"), false),
             ("producer", producer(1, "persistent://t/n/x-y__transaction_pending_ack"), true),
-            // Partitions, other domains, and names of the old form.
+            // Partitions, non-persistent topics and V1 topic names.
             ("nobody", producer(1, "persistent://t/n/x-partition-0"), true),
             ("producer", producer(1, "non-persistent://t/n/y"), false),
             ("nobody", producer(1, "non-persistent://t/n/y"), true),
             ("other-admin", producer(1, "persistent://o/t/n/x"), false),
             ("producer", producer(1, "persistent://t/standalone/n/x"), true),
-            // A tenant or namespace that is not there is no secret that is told.
+            // The refusal does not reveal that a tenant or namespace is missing.
             ("nobody", subscribe(1, "persistent://none/n/x"), true),
             ("nobody", subscribe(1, "persistent://t/none/x"), true),
-            // Both have to have the right.
+            // Both the proxy and the original principal need the permission.
             ("producer@proxy", producer(1, TOPIC), false),
             ("nobody@proxy", producer(1, TOPIC), true),
         ] {
@@ -219,14 +220,14 @@ fn whoever_loses_a_right_has_to_go() {
         sender.publish(1, 0, b"x").await;
         assert_eq!(sender.next_type().await, Some(Type::SendReceipt));
 
-        #[expect(clippy::disallowed_methods, reason = "that it does not last is what is shown")]
+        #[expect(clippy::disallowed_methods, reason = "the test measures how long the revocation takes")]
         let begin = Instant::now();
         grant(&stage, &[]).await;
         assert_eq!(sender.next_type().await, Some(Type::CloseProducer));
         assert_eq!(reader.next_type().await, Some(Type::CloseConsumer));
         assert!(begin.elapsed() < Duration::from_secs(5), "{:?}", begin.elapsed());
 
-        // What is on its way counts for nothing, and nobody comes back.
+        // A publish in flight is ignored, and neither client can reconnect.
         sender.publish(1, 1, b"y").await;
         sender.say(producer(1, TOPIC)).await;
         let answer = sender.next_command().await;
@@ -236,7 +237,7 @@ fn whoever_loses_a_right_has_to_go() {
         assert_eq!(refusal(&answer).as_deref(), Some("Client is not authorized to subscribe"));
         assert_eq!(stage.entries(TOPIC).await, 1);
 
-        // The others have noticed nothing, and a right that comes back counts.
+        // Other clients are unaffected, and a restored permission takes effect.
         other.publish(1, 0, b"z").await;
         assert_eq!(other.next_type().await, Some(Type::SendReceipt));
         grant(&stage, &[("producer", "produce")]).await;
@@ -262,7 +263,7 @@ fn whoever_waits_for_his_turn_goes_as_well() {
         assert!(!queued.producer_ready());
         grant(&stage, &[]).await;
         assert_eq!(refusal(&second.next_command().await).as_deref(), Some("Client is not authorized to Produce"));
-        // Its turn never comes.
+        // The second producer is never granted access.
         first.finish().await;
         assert_eq!(first.next().await, Next::Closed);
         second.assert_alive().await;
@@ -274,7 +275,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/rights.md
 
 #[test]
 fn the_page_of_rights_is_current() {
-    let mut table = "| command | right |\n|--|--|\n".to_owned();
+    let mut table = "| Command | Required permission |\n|--|--|\n".to_owned();
     for (kind, right) in commands() {
         table += &format!("| {} | {right} |\n", kind.as_str_name());
     }
@@ -285,7 +286,7 @@ fn the_page_of_rights_is_current() {
         std::fs::write(PAGE, format!("{before}<!-- commands -->\n{table}<!-- end of commands -->{after}")).unwrap();
         return;
     }
-    assert!(found == table, "docs/rights.md is not current: run this test with WRITE_DOCS=1");
+    assert!(found == table, "docs/rights.md is out of date: run this test with WRITE_DOCS=1");
 }
 
 #[test]

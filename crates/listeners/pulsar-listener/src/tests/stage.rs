@@ -1,4 +1,5 @@
-//! A broker in this process, on a metadata store and a bookie in memory. The bookie may hold back what it would confirm.
+//! The test fixture: an in-process broker with an in-memory metadata store and bookie. The bookie can delay its
+//! acknowledgements.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::future::Future;
@@ -43,7 +44,7 @@ impl Stage {
         self.broker.topic_stats(&name(topic)).await.unwrap()
     }
 
-    /// The broker closes every producer and consumer of a topic by itself.
+    /// Unloads a topic, which makes the broker close all of its producers and consumers.
     pub(super) async fn unload(&self, topic: &str) {
         self.broker.unload_topic(&name(topic)).await.unwrap();
     }
@@ -53,7 +54,7 @@ fn name(topic: &str) -> TopicName {
     TopicName::parse(topic).unwrap()
 }
 
-/// Waits for a condition, at most ten seconds.
+/// Waits up to ten seconds for a condition, and panics otherwise.
 pub(super) async fn until<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
     for _ in 0..1000 {
         if condition().await {
@@ -61,10 +62,10 @@ pub(super) async fn until<F: Future<Output = bool>>(what: &str, condition: impl 
         }
         sleep(Duration::from_millis(10)).await;
     }
-    panic!("never came true: {what}");
+    panic!("timed out waiting until {what}");
 }
 
-/// Runs `test` against a door.
+/// Starts a broker and a listener, runs `test` against them, and shuts the broker down.
 pub(super) fn on_stage(config: BrokerConfig, native: NativeConfig, test: impl AsyncFnOnce(Stage)) {
     runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let bookie = Arc::new(HoldingBookie::default());
@@ -105,13 +106,13 @@ struct Stored {
 }
 
 impl HoldingBookie {
-    /// From now on adds are kept waiting; or those that wait, and all others, are done.
+    /// With `true`, holds back all further adds. With `false`, completes the held adds and stops holding.
     pub(super) fn hold(&self, holding: bool) {
         if holding {
             self.state.lock().holding = true;
             return;
         }
-        // Adds keep their order: new ones wait until those before them are done.
+        // Keep adds in order: new ones are held until all earlier ones have completed.
         loop {
             let next = {
                 let mut stored = self.state.lock();
@@ -130,7 +131,7 @@ impl HoldingBookie {
         self.state.lock().held.len()
     }
 
-    /// Does the oldest `count` adds that wait.
+    /// Completes the oldest `count` held adds.
     pub(super) fn release(&self, count: usize) {
         let adds: Vec<_> = self.state.lock().held.drain(..count).collect();
         for (op, sink) in adds {

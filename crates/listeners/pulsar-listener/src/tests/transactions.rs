@@ -1,4 +1,4 @@
-//! Transactions, command by command.
+//! The transaction commands of the binary protocol.
 
 use broker::{BrokerConfig, TransactionsConfig};
 use pulsar_proto::proto::{self, ServerError, TxnAction};
@@ -63,11 +63,11 @@ pub(super) async fn end(client: &mut Client, id: u64, action: TxnAction) -> Opti
     answer.error.is_some().then(|| answer.error())
 }
 
-/// Where a client names the transaction of a message.
+/// Where a client puts the transaction id of a message.
 #[derive(Clone, Copy, PartialEq)]
 enum Named {
     Everywhere,
-    /// As that for Go does.
+    /// Only in the SEND command and not in the message metadata, as the Go client does.
     InCommandOnly,
 }
 
@@ -152,12 +152,12 @@ fn what_is_wrong_has_the_code_that_clients_act_on() {
         assert_eq!(join(&mut client, id, "non-persistent://a/b/c").await, Some(ServerError::InvalidTopicName));
         let gone = "persistent://public/default/gone";
         assert_eq!(join(&mut client, id, gone).await, None);
-        // One more than may be open is not answered; the next command is.
+        // A NEW_TXN over the limit of open transactions gets no response, but the next command does.
         client.say(Command::NewTxn(proto::CommandNewTxn { request_id: 9, ..Default::default() })).await;
         assert_eq!(join_subscription(&mut client, id, gone).await, None);
         let log = "persistent://pulsar/system/__transaction_log_0";
         assert_eq!(join(&mut client, id, log).await, Some(ServerError::InvalidTopicName));
-        assert_eq!(end(&mut client, id, TxnAction::Commit).await, None, "a topic that was never made holds nothing up");
+        assert_eq!(end(&mut client, id, TxnAction::Commit).await, None, "a topic that was never created does not block the commit");
     });
 }
 
