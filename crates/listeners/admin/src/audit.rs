@@ -1,4 +1,4 @@
-//! Which requests leave a line in the log for those who look afterwards who has changed what.
+//! Audit logging: decides which requests are logged, so that operators can see who changed what.
 
 use std::borrow::Cow;
 
@@ -11,12 +11,13 @@ use http_server::Change;
 use crate::Admin;
 use crate::elsewhere::Elsewhere;
 
-/// Below it stand a key and its new value.
+/// Prefix of the paths that contain a configuration key and its new value.
 const CONFIGURATION: &str = "/admin/v2/brokers/configuration/";
 
-/// Notes every request that is to change something, also one that is refused: by those who may not, above all.
+/// Middleware that writes an audit line for every request that modifies something, including refused and, above all,
+/// unauthorized ones.
 pub(crate) async fn note(State(admin): State<Admin>, request: Request, next: Next) -> Response {
-    // Messages are no administration, and the address of a WebSocket may hold a token.
+    // Publishing is not administration, and a WebSocket URL may contain a token.
     let is_of_messages = ["/topics/", "/ws/"].iter().any(|root| request.uri().path().starts_with(root));
     if Change::is_reading(request.method()) || is_of_messages {
         return next.run(request).await;
@@ -24,7 +25,7 @@ pub(crate) async fn note(State(admin): State<Admin>, request: Request, next: Nex
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let answer = next.run(request).await;
-    // Another broker is asked the same now, and notes it.
+    // A redirected request is logged by the broker that serves it.
     if answer.extensions().get::<Elsewhere>().is_none() {
         let path = uri.path_and_query().map_or("", |path| path.as_str());
         Change {
@@ -40,7 +41,7 @@ pub(crate) async fn note(State(admin): State<Admin>, request: Request, next: Nex
     answer
 }
 
-/// The path, unless it brings a value that nobody may see.
+/// Returns the path, with the value masked if the request sets a secret configuration key.
 pub(crate) fn without_secret(path: &str, is_secret: impl Fn(&str) -> bool) -> Cow<'_, str> {
     match path.strip_prefix(CONFIGURATION).and_then(|rest| rest.split_once('/')) {
         Some((key, _)) if is_secret(key) => Cow::Owned(format!("{CONFIGURATION}{key}/****")),

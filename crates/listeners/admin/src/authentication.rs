@@ -1,4 +1,4 @@
-//! Who sends a request: found out before anything else looks at it, and told to all others as its [`Caller`].
+//! Authentication of HTTP requests. It runs before all other middleware and attaches a [`Caller`] to the request.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,27 +17,27 @@ use tracing::info;
 
 use crate::{Admin, audit};
 
-/// How those who send requests have to prove who they are.
+/// Authentication settings of the HTTP listener.
 #[derive(Clone, Debug)]
 pub struct Authentication {
     pub authenticator: Authenticator,
-    /// `authenticateMetricsEndpoint`: whoever reads the metrics, too.
+    /// Whether the metrics endpoint also requires authentication (`authenticateMetricsEndpoint`).
     pub guards_metrics: bool,
 }
 
-/// The original's clients name the way that they use, so that no other is tried.
+/// The header in which Pulsar's clients name their authentication method. If it is present, no other method is tried.
 const METHOD: &str = "x-pulsar-auth-method-name";
-/// For whom a proxy asks.
+/// The header in which a proxy names the original principal.
 const ORIGINAL: &str = "x-original-principal";
 
-/// What a request shows.
+/// The credentials in a request.
 struct Shown<'a> {
     method: &'static str,
     data: Cow<'a, [u8]>,
 }
 
 impl Authentication {
-    /// Load balancers and Prometheus have no credentials.
+    /// Whether a path is served without authentication. Load balancers and Prometheus have no credentials.
     fn is_open(&self, path: &str) -> bool {
         match path {
             "/status.html" => true,
@@ -46,10 +46,10 @@ impl Authentication {
         }
     }
 
-    /// Who sends a request with these headers, over a connection with this certificate.
+    /// Authenticates a request by its headers and the mTLS certificate of its connection.
     ///
     /// # Errors
-    /// Nothing of it proves anything, and nobody is let in without.
+    /// Fails if the request has no valid credentials and the anonymous role is not configured or does not apply.
     pub async fn identity(&self, headers: &HeaderMap, certificate: Option<&[u8]>) -> Result<Identity, Refused> {
         let authenticator = &self.authenticator;
         let (shown, named) = (shown(headers), headers.get(METHOD).map(|name| name.to_str().unwrap_or_default()));
@@ -65,13 +65,13 @@ impl Authentication {
                 Err(reason) => refused = Some(reason),
             }
         }
-        // To the original, too, whoever shows nothing that holds is nobody in particular.
+        // As in Pulsar, a request without valid credentials gets the anonymous role.
         authenticator.anonymous().cloned().ok_or_else(|| refused.unwrap_or_else(Refused::no_credentials))
     }
 
     async fn caller(&self, headers: &HeaderMap, remote: Option<&Remote>) -> Result<(Caller, Identity), Refused> {
         let identity = self.identity(headers, remote.and_then(|remote| remote.certificate.as_deref())).await?;
-        // A name that is no ASCII must not pass for none: the request would have the proxy's own rights.
+        // A non-ASCII name must not be treated as absent, or the request would get the proxy's own permissions.
         let original = headers.get(ORIGINAL).map(|name| String::from_utf8_lossy(name.as_bytes()));
         let original = original.as_deref().filter(|name| !name.is_empty());
         self.authenticator.check_original(&identity.role, original, OwnName::Allowed)?;
@@ -80,7 +80,7 @@ impl Authentication {
     }
 }
 
-/// `Authorization: Bearer TOKEN` or `Basic BASE64`.
+/// Parses `Authorization: Bearer TOKEN` or `Authorization: Basic BASE64`.
 fn shown(headers: &HeaderMap) -> Option<Shown<'_>> {
     let (scheme, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim().split_once(' ')?;
     match scheme.to_ascii_lowercase().as_str() {
@@ -90,11 +90,11 @@ fn shown(headers: &HeaderMap) -> Option<Shown<'_>> {
     }
 }
 
-/// Lets nobody pass who has not proved who he is, where that is asked.
+/// Middleware that responds with 401 to unauthenticated requests if authentication is enabled.
 pub(crate) async fn find_out_who(State(admin): State<Admin>, mut request: Request, next: Next) -> Response {
     let remote = request.extensions().get::<Remote>();
     let caller = match &admin.settings().authentication {
-        // Whoever serves without it may have said by himself who asks.
+        // With authentication disabled, the code that embeds this service may have set the caller itself.
         None => {
             let said = request.extensions().get::<Caller>().cloned();
             said.unwrap_or_else(|| Caller::new(None, None, remote.map(|remote| remote.address)))
@@ -102,14 +102,14 @@ pub(crate) async fn find_out_who(State(admin): State<Admin>, mut request: Reques
         Some(authentication) if authentication.is_open(request.uri().path()) => return next.run(request).await,
         Some(authentication) => match authentication.caller(request.headers(), remote).await {
             Ok((caller, identity)) => {
-                // For what outlasts the request.
+                // Sessions that outlive the request need the identity's expiry time.
                 request.extensions_mut().insert(identity);
                 caller
             }
             Err(reason) => {
                 let path = audit::without_secret(request.uri().path(), |key| admin.settings().hides(key));
                 let from = remote.map(|remote| tracing::field::display(remote.address));
-                info!(from, %path, %reason, "a request was refused: nobody knows who sends it");
+                info!(from, %path, %reason, "authentication failed for an HTTP request");
                 return unauthorized();
             }
         },
@@ -118,7 +118,7 @@ pub(crate) async fn find_out_who(State(admin): State<Admin>, mut request: Reques
     next.run(request).await
 }
 
-/// Clients read the first line, and show it.
+/// The 401 response. The reason is also in the status line, because clients display that line.
 fn unauthorized() -> Response {
     const REASON: &str = "Authentication required";
     let page = format!(

@@ -1,4 +1,4 @@
-//! Bookies of the cluster, and where they stand.
+//! Endpoints for the bookies of the cluster and their rack placement.
 
 use authorization::Right;
 use axum::extract::{Path, State};

@@ -1,4 +1,4 @@
-//! Statistics of all topics of this broker at once, in the form of the original's load reports.
+//! `/admin/v2/broker-stats`: the statistics of all topics of this broker, in the format of Pulsar's load reports.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ use crate::rights::{Routes, get};
 use crate::{Admin, metrics};
 
 pub(crate) fn routes() -> Routes {
-    // There is no load to be shared out: the answer of the original's load manager for one broker.
+    // There is no load balancing, so the load report is empty, as from Pulsar's load manager for a single broker.
     let nothing = || async { reply::done() };
     Routes::new()
         .route("/topics", get(Right::SuperUser, topics))
@@ -27,7 +27,8 @@ pub(crate) fn routes() -> Routes {
         .route("/load-report", get(Right::SuperUser, nothing))
 }
 
-/// No more is held than a key for each topic and the text of one portion.
+/// Streams the statistics of all open topics. It keeps only one key per topic and the JSON of one batch of topics in
+/// memory.
 async fn topics(State(admin): State<Admin>) -> Answer {
     let groups = admin.broker.open_topics_in_groups().await?.into_iter();
     let portions = groups.flat_map(|(group, portions)| std::iter::repeat(group).zip(portions)).collect();
@@ -37,11 +38,11 @@ async fn topics(State(admin): State<Admin>) -> Answer {
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(pieces)).into_response())
 }
 
-/// How far the text has come.
+/// The state of the streamed JSON response.
 struct Writing {
     broker: Broker,
     portions: VecDeque<(TopicGroup, Portion)>,
-    /// Of the last topic that was written.
+    /// The group of the last topic that was written.
     last: Option<TopicGroup>,
     ended: bool,
 }
@@ -72,7 +73,7 @@ impl Writing {
         Ok(text.into())
     }
 
-    /// Leaves the objects that another group is not in, and enters those it is.
+    /// The JSON that closes the previous group's objects and opens those of `group`, as far as the two differ.
     fn passage_to(&self, group: &TopicGroup) -> String {
         let (namespace, bundle, domain) = (json!(group.namespace), json!(group.bundle), json!(group.domain));
         match &self.last {
@@ -86,12 +87,12 @@ impl Writing {
 
 struct Topic<'a>(&'a TopicLoad);
 struct Publisher<'a>(&'a PublisherStats);
-/// With the entries that it has not acknowledged.
+/// A subscription and its number of unacknowledged entries.
 struct Subscription<'a>(&'a SubscriptionStats, u64);
-/// With the type of its subscription.
+/// A consumer and the type of its subscription.
 struct Consumer<'a>(&'a ConsumerStats, &'a str);
 
-/// Writes them at once: `json!` would allocate for each.
+/// Serializes the members of an object directly. `json!` would allocate for each member.
 macro_rules! members {
     ($object:ident, { $($name:literal: $value:expr,)* }) => {
         $($object.serialize_entry($name, &$value)?;)*
@@ -207,7 +208,7 @@ impl Serialize for Consumer<'_> {
     }
 }
 
-/// Where single messages are held by consumers.
+/// Whether the subscription type tracks individual unacknowledged messages per consumer.
 fn is_shared(sub_type: &str) -> bool {
     matches!(sub_type, "Shared" | "Key_Shared")
 }

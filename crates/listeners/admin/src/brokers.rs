@@ -1,4 +1,4 @@
-//! This broker and its neighbours: who and where they are, what they own; settings, readiness, health.
+//! `/admin/v2/brokers`: the brokers of the cluster and their bundles, configuration, readiness and health.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,8 @@ async fn active(State(admin): State<Admin>) -> Answer {
     reply::json(admin.broker.brokers().await?)
 }
 
-/// The brokers of another cluster are asked there; a name that no cluster has counts as the own one.
+/// Lists the brokers of a cluster. A request for another cluster is redirected there, and an unknown name counts as the
+/// local cluster.
 async fn active_in(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
     match admin.broker.cluster(&cluster).await? {
         Some(ClusterData { service_url: Some(url), service_url_tls: url_tls, .. })
@@ -65,7 +66,7 @@ enum TopicVersion {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct HealthQuery {
-    /// The form of the topic's name; the message takes the same way in both.
+    /// The naming format of the health check topic. The check is the same for both versions.
     #[serde(default)]
     topic_version: TopicVersion,
     broker_id: Option<String>,
@@ -81,7 +82,7 @@ async fn health_check(State(admin): State<Admin>, Asked(query): Asked<HealthQuer
     reply::word("ok")
 }
 
-/// Sends clients to any broker but this; refuses those that there are not.
+/// Succeeds if `broker` is this broker. Otherwise redirects to it, or responds with 404 if it is unknown.
 async fn check_broker(admin: &Admin, broker: &str) -> Result<(), Refusal> {
     if broker == admin.broker.config().broker_id {
         return Ok(());
@@ -98,12 +99,13 @@ struct ShutdownQuery {
     max_concurrent_unload_per_sec: Option<i64>,
 }
 
-/// Answers when the stop has begun. Clients always hear what became of their messages first, forced or not.
+/// Starts a shutdown and responds immediately. Forced or not, clients first receive the outcome of their pending
+/// messages.
 async fn shut_down(State(admin): State<Admin>, Asked(query): Asked<ShutdownQuery>) -> Answer {
     if query.max_concurrent_unload_per_sec.is_some_and(|rate| rate > 0) {
-        return Err(Refusal::not_yet("giving bundles up at a rate (`maxConcurrentUnloadPerSec`) is"));
+        return Err(Refusal::not_yet("unloading bundles at a limited rate (`maxConcurrentUnloadPerSec`) is"));
     }
-    let stop = admin.settings().stop.ok_or_else(|| Refusal::precondition("this broker has no process of its own"))?;
+    let stop = admin.settings().stop.ok_or_else(|| Refusal::precondition("this broker cannot be shut down over HTTP because it does not run in its own process"))?;
     stop();
     reply::done()
 }
@@ -116,7 +118,7 @@ async fn version(State(admin): State<Admin>) -> Answer {
     reply::word(admin.settings().version)
 }
 
-/// Brokers of this kind need none: each answers for itself while there is no other.
+/// Hulse brokers need no leader. Each one reports itself unless another broker holds the leadership.
 async fn leader(State(admin): State<Admin>) -> Answer {
     let config = admin.broker.config();
     let own = || LeaderBroker { broker_id: config.broker_id.clone(), service_url: config.web_service_url.clone() };
@@ -145,7 +147,7 @@ async fn dynamic_keys(State(admin): State<Admin>) -> Answer {
 
 async fn dynamic_values(State(admin): State<Admin>) -> Answer {
     let mut changed = admin.broker.changed_settings().await?;
-    // Brokers of the original keep more of them there than this one acts on.
+    // Pulsar brokers may store more keys there than this broker applies, including secrets.
     for (_, value) in changed.iter_mut().filter(|(key, _)| admin.settings().hides(key)) {
         *value = "****".to_owned();
     }

@@ -1,4 +1,5 @@
-//! Clusters: their URLs, kept for tools; nothing connects to other clusters yet, so what would need that is refused.
+//! `/admin/v2/clusters`: cluster URLs, which are stored for tools. The broker does not connect to other clusters yet,
+//! so operations that would require it are refused.
 
 use authorization::Right;
 use axum::extract::{Path, State};
@@ -26,7 +27,7 @@ pub(crate) fn routes() -> Routes {
         .merge(placement::of_clusters())
 }
 
-/// The original's fields beside the URLs; others are not taken from requests.
+/// The fields of Pulsar's cluster data other than the URLs. Any other field in a request is dropped.
 const FURTHER_FIELDS: &[&str] = &[
     "proxyServiceUrl",
     "authenticationPlugin",
@@ -50,7 +51,7 @@ const FURTHER_FIELDS: &[&str] = &[
     "listenerName",
 ];
 
-/// Fields that are shown even when they were never set.
+/// Boolean fields that are reported as false if they were never set.
 const SWITCHES: [&str; 3] =
     ["brokerClientTlsEnabled", "tlsAllowInsecureConnection", "brokerClientTlsEnabledWithKeyStore"];
 
@@ -163,7 +164,7 @@ async fn set_peers(State(admin): State<Admin>, Path(cluster): Path<String>, body
     reply::done()
 }
 
-/// No cluster can be migrated in this version, so none has such policies.
+/// Cluster migration is not supported, so no cluster has migration policies.
 async fn migration() -> Answer {
     Err(Refusal::not_found("Cluster does not exist"))
 }

@@ -1,4 +1,4 @@
-//! Compaction of topics: begun with PUT, watched with GET.
+//! Topic compaction: PUT starts it and GET reports its status.
 
 use authorization::{Right, TopicOperation};
 use axum::extract::State;
@@ -12,7 +12,7 @@ use crate::path::ServedTopic;
 use crate::reply::{self, Answer, Refusal};
 use crate::rights::{Routes, get};
 
-/// Below `/persistent` and `/non-persistent`.
+/// Routes below `/persistent` and `/non-persistent`.
 pub(crate) fn of_topics() -> Routes {
     let right = Right::Topic(TopicOperation::Compact);
     Routes::new().route("/{tenant}/{namespace}/{topic}/compaction", get(right, status).put(right, compact))
@@ -35,7 +35,7 @@ async fn status(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> 
     reply::json(json!({ "status": status, "lastError": error }))
 }
 
-/// The original's answer is an internal error, too.
+/// Refuses a non-persistent topic with 500, as Pulsar does.
 fn check_persistent(topic: &TopicName) -> Result<(), Refusal> {
     match topic.is_persistent() {
         true => Ok(()),

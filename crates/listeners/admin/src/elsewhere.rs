@@ -1,4 +1,4 @@
-//! Requests about what another broker serves: their clients are sent there.
+//! Redirects requests about resources that another broker serves.
 
 use std::sync::Arc;
 
@@ -11,12 +11,13 @@ use http_server::Remote;
 
 use crate::reply::Refusal;
 
-/// The admin REST of another broker, as an extension of an answer: the same request is to be repeated there.
+/// A response extension with the HTTP address of the broker at which the request must be repeated.
 #[derive(Clone, Debug)]
 pub(crate) struct Elsewhere(pub(crate) Arc<WebAddress>);
 
 impl Elsewhere {
-    /// `None`: the client would have to go on in clear text, with its credentials, after it has asked over TLS.
+    /// The URL to redirect to. `None` if a client that used TLS would have to continue in plaintext, with its
+    /// credentials.
     fn url(&self, is_encrypted: bool) -> Option<&str> {
         let WebAddress { url, url_tls } = &*self.0;
         match url_tls {
@@ -27,7 +28,7 @@ impl Elsewhere {
     }
 }
 
-/// The address of a request before it was translated into today's, as an extension of it: what other brokers are asked.
+/// A request extension with the URI before the translation of a V1 path. Redirects use this URI.
 #[derive(Clone, Debug)]
 pub(crate) struct AskedFor(pub(crate) Uri);
 
@@ -39,7 +40,7 @@ impl IntoResponse for Elsewhere {
     }
 }
 
-/// Completes such answers by the path and query that were asked for.
+/// Middleware that sets the `Location` header of a redirect from the target broker and the request's path and query.
 pub(crate) async fn show_the_way(request: Request, next: Next) -> Response {
     let uri = match request.extensions().get::<AskedFor>() {
         Some(AskedFor(uri)) => uri.clone(),
@@ -49,12 +50,12 @@ pub(crate) async fn show_the_way(request: Request, next: Next) -> Response {
     let mut answer = next.run(request).await;
     if let Some(there) = answer.extensions_mut().remove::<Elsewhere>() {
         let Some(url) = there.url(is_encrypted) else {
-            let reason = "another broker serves this, and it has no port for HTTPS";
+            let reason = "cannot redirect over TLS: the broker that serves this resource has no HTTPS port";
             return Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason).into_response();
         };
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
         let there = format!("{}{path}", url.trim_end_matches('/'));
-        // An owner that has written nonsense about itself cannot be reached anyway.
+        // An owner that has registered an invalid URL cannot be reached anyway.
         if let Ok(there) = HeaderValue::from_str(&there) {
             answer.headers_mut().insert(header::LOCATION, there);
         }

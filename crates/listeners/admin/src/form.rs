@@ -1,11 +1,11 @@
-//! Bodies of the type `multipart/form-data` (RFC 7578).
+//! A parser for `multipart/form-data` bodies (RFC 7578).
 
 use std::collections::BTreeMap;
 
 const MAX_BOUNDARY_BYTES: usize = 70;
 const MAX_FIELDS: usize = 16;
 
-/// The content of each field by its name. `None`: it is no such body, or not a whole one.
+/// The content of each field, by name. `None` if the body is not a complete form or exceeds the limits.
 pub(crate) fn fields<'b>(content_type: &str, body: &'b [u8]) -> Option<BTreeMap<&'b str, &'b [u8]>> {
     let boundary = parameter(content_type, "boundary").filter(|boundary| boundary.len() <= MAX_BOUNDARY_BYTES)?;
     let between = format!("\r\n--{boundary}");
@@ -17,7 +17,7 @@ pub(crate) fn fields<'b>(content_type: &str, body: &'b [u8]) -> Option<BTreeMap<
         }
         let (part, behind) = cut(rest, &between)?;
         let (head, content) = cut(part, "\r\n\r\n")?;
-        // The name of a file, which follows that of the field, may be in any encoding.
+        // The file name, which follows the field name, may be in any encoding.
         let name =
             head.utf8_chunks().flat_map(|chunk| chunk.valid().lines()).find_map(|line| parameter(line, "name"))?;
         fields.insert(name, content);
@@ -31,7 +31,7 @@ fn parameter<'h>(header: &'h str, name: &str) -> Option<&'h str> {
     all.find(|(key, _)| key.trim().eq_ignore_ascii_case(name)).map(|(_, value)| value.trim().trim_matches('"'))
 }
 
-/// What stands before and behind the first `mark`.
+/// Splits `bytes` into the parts before and after the first occurrence of `mark`.
 fn cut<'b>(bytes: &'b [u8], mark: &str) -> Option<(&'b [u8], &'b [u8])> {
     let mark = mark.as_bytes();
     let at = bytes.windows(mark.len()).position(|here| here[0] == mark[0] && here == mark)?;
@@ -57,7 +57,7 @@ mod tests {
         (0..body.len()).for_each(|end| assert_eq!(fields(kind, &body[..end]), None, "{end}"));
     }
 
-    /// Mostly of what means something in a form.
+    /// Random bytes that consist mostly of tokens with a meaning in a form.
     fn pieces() -> impl Strategy<Value = Vec<u8>> {
         let words = ["--", "b", "\r\n", "\r\n\r\n", "\r\n--b", ";name=", "\""].map(|word| word.as_bytes().to_vec());
         let piece = prop_oneof![4 => proptest::sample::select(words.to_vec()), 1 => vec(any::<u8>(), 0..3)];

@@ -1,4 +1,5 @@
-//! The health check: metadata can be written, and a message goes through this broker's own topic and its storage.
+//! The health check: verifies that metadata can be written and that a message can be stored in this broker's health
+//! check topic.
 
 use std::time::Duration;
 
@@ -12,18 +13,19 @@ use pulsar_proto::proto::MessageMetadata;
 use crate::producing::new_producer;
 use crate::reply::Refusal;
 
-/// The original's client gives up after as long.
+/// Timeout of the health check. Pulsar's client uses the same value.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Refuses with the cause if this broker cannot serve.
+/// Runs the health check. The error holds the cause if this broker cannot serve.
 pub(crate) async fn check(broker: &Broker) -> Result<(), Refusal> {
     let checks = async {
-        // The topic of the check may be able to go on where no other can begin.
+        // Check the metadata store separately: the open health check topic may keep working while no other topic can be
+        // opened.
         broker.check_metadata().await?;
         publish(broker).await
     };
     tokio::time::timeout(DEADLINE, checks).await.unwrap_or_else(|_| {
-        Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "no receipt for the health check's message in 30 s"))
+        Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the health check timed out: its message was not stored within 30 s"))
     })
 }
 
@@ -33,7 +35,7 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
     let topic =
         TopicName::parse(&name).map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let outbox = broker.new_outbox();
-    // Its message is no secret, also where all others have to be encrypted.
+    // The message is not confidential, so the producer claims encryption to pass a policy that requires it.
     let request = NewProducer { encrypted: true, ..new_producer(topic, outbox.clone()) };
     let (producer, created) = broker.create_producer(request).await?;
     let (payload, payload_crc) = message(&created.name)?;

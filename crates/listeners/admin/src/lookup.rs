@@ -1,4 +1,4 @@
-//! Lookup over HTTP.
+//! Topic lookup over HTTP.
 
 use authorization::{NamespaceOperation, Right, TopicOperation};
 use axum::extract::State;
@@ -48,7 +48,7 @@ async fn lookup(
             client,
             "refused a client that is built with transactions (`enableTransaction`): transactionCoordinatorEnabled is false"
         );
-        // The one code after which clients do not try again.
+        // 404 is the only status after which clients do not retry.
         return Err(Refusal::not_found(error.message.clone()));
     }
     let mut owner = owner.say(Kind::TopicNotFound, StatusCode::NOT_FOUND, "Namespace not found")?;

@@ -1,7 +1,8 @@
-//! `/metrics/` in Prometheus' text format, with the original's names for what exists.
+//! `/metrics/` in the Prometheus text format, with Pulsar's metric names.
 //!
-//! The format wants the values of one name together. So the numbers of all topics are gathered first, a portion at a time (a few hundred
-//! bytes for each); the text, which is some kilobytes for each, is written piece by piece as fast as the reader takes it.
+//! The format requires all values of one metric to be adjacent. So the numbers of all topics are collected first, in
+//! batches, at a few hundred bytes per topic. The text, which takes several kilobytes per topic, is then generated in
+//! chunks as fast as the client reads it.
 
 mod bundles;
 mod families;
@@ -32,23 +33,23 @@ use self::families::{FAMILIES, Family, Number, QUOTA_TYPES};
 pub(crate) use self::monitoring::monitoring;
 use self::transactions::Transactions;
 
-/// One value of a room below the broker. Values of one name follow each other.
+/// One metric value from a layer below the broker. Samples with the same name must be adjacent.
 #[derive(Clone, Debug)]
 pub struct Sample {
     pub name: &'static str,
-    /// `gauge` or `counter`.
+    /// The Prometheus metric type: `gauge` or `counter`.
     pub kind: &'static str,
     pub labels: Vec<(&'static str, String)>,
     pub value: f64,
 }
 
-/// A piece of the answer is sent when it is about this long.
+/// A chunk of the response is sent when it reaches about this size.
 const PIECE_BYTES: usize = 64 << 10;
-/// Or after so many rows: most have no value of most families.
+/// A chunk is also sent after this many rows, because most rows have no value for most metric families.
 const PIECE_ROWS: usize = 8192;
 
-/// Scrapes wait while others hold the numbers of so many topics. None counts for more than a quarter, so that a slow reader does not
-/// keep everybody out.
+/// A scrape waits while other scrapes hold the metrics of this many topics in memory. One scrape counts for at most a
+/// quarter, so that a slow client does not block all others.
 pub(crate) const HELD_TOPICS: usize = 200_000;
 
 pub(crate) fn routes() -> Routes {
@@ -109,7 +110,7 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     }
     let writing = Writing { page, rows, family: 0, portion: 0 };
     let pieces = futures_util::stream::unfold((writing, held), |(mut writing, held)| async {
-        // A reader that keeps up would else have the thread of all requests to itself.
+        // Without this yield, a fast client would monopolize the thread that serves all HTTP requests.
         tokio::task::yield_now().await;
         let piece = writing.next_piece()?;
         Some((Ok::<Bytes, std::convert::Infallible>(piece), (writing, held)))
@@ -123,7 +124,7 @@ struct Sums {
     namespaces: BTreeMap<String, Sum>,
 }
 
-/// Of some topics.
+/// The metrics of a set of topics, added up.
 #[derive(Default)]
 struct Sum {
     topics: u64,
@@ -144,9 +145,9 @@ impl Sum {
     }
 }
 
-/// A topic, or the sum of a namespace.
+/// The metrics of one topic, or the sum for one namespace.
 struct Row {
-    /// As they stand in each of its lines, behind the cluster.
+    /// The formatted labels that follow the cluster label in each line of this row.
     labels: Box<str>,
     metrics: TopicMetrics,
 }
@@ -164,18 +165,18 @@ impl Row {
     }
 }
 
-/// How far the text has come.
+/// The state of the streamed response.
 struct Writing {
     page: Page,
-    /// In portions.
+    /// The rows, in the batches in which they were collected.
     rows: Vec<Vec<Row>>,
-    /// The next family, and of it the next portion.
+    /// Indexes of the next family to write, and of the next batch within that family.
     family: usize,
     portion: usize,
 }
 
 impl Writing {
-    /// It may be empty.
+    /// The next chunk of text, which may be empty. `None` when the response is complete.
     fn next_piece(&mut self) -> Option<Bytes> {
         FAMILIES.get(self.family)?;
         let mut seen = 0;
@@ -191,7 +192,7 @@ impl Writing {
             rows.iter().for_each(|row| self.page.values_of(family, row));
             seen += rows.len();
             self.portion += 1;
-            // Freeing takes time, too.
+            // Free each batch after its last family, because freeing all of them at once would take long.
             if self.family + 1 == FAMILIES.len() {
                 *rows = Vec::new();
             }
@@ -204,7 +205,7 @@ impl Writing {
 
 struct Page {
     text: String,
-    /// What follows the name in each line: the brace and the cluster.
+    /// The text that follows the metric name in each line: the opening brace and the cluster label.
     opening: String,
 }
 
@@ -221,7 +222,8 @@ impl Page {
         self.value_with(name, "", labels, value);
     }
 
-    /// `more` labels follow those of a [`Row`]. There may be millions of lines: what can be copied is not formatted.
+    /// Writes one line, with the `more` labels after the preformatted `labels` of a [`Row`]. A page may have millions
+    /// of lines, so text is copied rather than formatted where possible.
     fn value_with(&mut self, name: &str, labels: &str, more: &[(&str, &str)], value: Number) {
         self.text.push_str(name);
         self.text.push_str(&self.opening);
@@ -236,7 +238,7 @@ impl Page {
     fn version(&mut self, version: &str) {
         self.family("pulsar_version_info", "gauge");
         self.value("pulsar_version_info", &[("version", version), ("commit", "")], Number::Whole(1));
-        // Dashboards fill their menus of brokers from it.
+        // Dashboards build their lists of brokers from this metric.
         self.family("jvm_info", "gauge");
         self.value("jvm_info", &[("runtime", "hulse")], Number::Whole(1));
     }
@@ -265,7 +267,7 @@ impl Page {
             ("pulsar_broker_throughput_out", sum.throughput_out.into()),
             ("pulsar_broker_msg_backlog", sum.backlog.into()),
             ("pulsar_broker_storage_size", sum.storage_size.into()),
-            // One bookie holds one copy.
+            // The logical size equals the storage size, as for a single copy on one bookie.
             ("pulsar_broker_storage_logical_size", sum.storage_size.into()),
         ] {
             self.family(name, "gauge");
@@ -278,7 +280,7 @@ impl Page {
         }
     }
 
-    /// Of the entry caches of all topics together.
+    /// Writes the entry cache metrics, summed over all topics.
     fn cache(&mut self, Sum { topics, metrics: sum }: &Sum) {
         let all = sum.storage.as_deref().copied().unwrap_or_default();
         for (name, value) in [
@@ -295,8 +297,8 @@ impl Page {
         }
     }
 
-    /// As the original's summary of the last window, also under the name that dashboards ask for, and as a histogram that
-    /// may be added up over brokers.
+    /// Writes the publish latency as Pulsar's summary over the last window, again under the name that dashboards query,
+    /// and as a histogram that can be aggregated across brokers.
     fn publishes(&mut self, Publishes { since_start: all, recent }: &Publishes) {
         for name in ["pulsar_broker_publish_latency", "pulsar_instance_publish_latency"] {
             self.family(name, "summary");
@@ -395,7 +397,7 @@ impl Page {
     }
 }
 
-/// `tenant/namespace` out of `persistent://tenant/namespace/local`.
+/// Extracts `tenant/namespace` from `persistent://tenant/namespace/local`.
 fn namespace(topic: &str) -> &str {
     let path = topic.split_once("://").map_or(topic, |(_, path)| path);
     match path.match_indices('/').nth(1) {
@@ -404,14 +406,14 @@ fn namespace(topic: &str) -> &str {
     }
 }
 
-/// Each behind a comma.
+/// Appends the labels, each preceded by a comma.
 fn push_labels(text: &mut String, labels: &[(&str, &str)]) {
     for (label, value) in labels {
         text.extend([",", label, "=\"", &escaped(value), "\""]);
     }
 }
 
-/// A label's value: backslash, quote and line feed need a backslash.
+/// Escapes backslashes, quotes and line feeds in a label value.
 fn escaped(value: &str) -> Cow<'_, str> {
     if !value.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
         return value.into();
@@ -458,7 +460,7 @@ mod tests {
                 seen.push(name);
             }
         }
-        // Every family but those of consumers and producers, of which there are none.
+        // Every family appears, except those of consumers and producers, because the topics have none.
         let of_clients = |family: &&Family| matches!(family, Family::Consumer(..) | Family::Producer(..));
         assert_eq!(seen.len(), FAMILIES.len() - FAMILIES.iter().filter(of_clients).count());
     }

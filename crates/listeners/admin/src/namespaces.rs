@@ -1,4 +1,5 @@
-//! Namespaces: made, listed, deleted, and what is done to all their topics. Their policies are in `policies`.
+//! `/admin/v2/namespaces`: creating, listing and deleting namespaces, and operations on all of their topics. Namespace
+//! policies are in `policies`.
 
 use authorization::{Access, Caller, NamespaceOperation as Do, PolicyName, Right, TenantOperation, TopicOperation};
 use axum::Extension;
@@ -15,7 +16,7 @@ use crate::request::{Asked, Body, ForceQuery, flag};
 use crate::rights::{Routes, delete, get, post, put, require};
 use crate::{Admin, absent, path, permissions, placement, policies, resource_groups};
 
-/// Where namespaces of the old form lie that are replicated.
+/// The cluster name in replicated V1 namespaces.
 pub(crate) const GLOBAL: &str = "global";
 
 pub(crate) fn routes() -> Routes {
@@ -53,7 +54,7 @@ pub(crate) fn routes() -> Routes {
         .route("/{tenant}/{namespace}/{bundle}/unsubscribe/{subscription}", post(unsubscribing, unsubscribe))
 }
 
-/// Of the first admin REST alone.
+/// Routes that exist only in the V1 admin API.
 pub(crate) fn old_routes() -> Routes {
     Routes::new().route("/{tenant}/{cluster}", get(Right::Tenant(TenantOperation::ListNamespaces), of_cluster))
 }
@@ -63,7 +64,7 @@ async fn list(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer 
     reply::json(names.say(Kind::NotFound, StatusCode::NOT_FOUND, "Tenant not found")?)
 }
 
-/// Those of the old form that lie in one cluster.
+/// Lists a tenant's V1 namespaces in one cluster.
 pub(crate) async fn of_cluster(State(admin): State<Admin>, Path((tenant, cluster)): Names) -> Answer {
     if admin.broker.cluster(&cluster).await?.is_none() {
         return Err(Refusal::not_found("Cluster does not exist"));
@@ -92,7 +93,7 @@ async fn create(State(admin): State<Admin>, Path((tenant, namespace)): Names, bo
     let Some(info) = admin.broker.tenant(&tenant).await? else {
         return Err(Refusal::not_found("Tenant does not exist"));
     };
-    // The clusters of the tenant are the limit of what its namespaces may ask for.
+    // A namespace may use only the clusters that its tenant is allowed.
     let own = name.cluster().filter(|cluster| *cluster != GLOBAL);
     let replicated = policies.iter().flat_map(|policies| &policies.replication_clusters).map(String::as_str);
     let is_allowed = |cluster: &str| info.allowed_clusters.iter().any(|allowed| allowed == cluster);
@@ -139,7 +140,7 @@ async fn remove(
     reply::done()
 }
 
-/// Deletes a namespace by its name together with its topics, whoever uses them.
+/// Deletes a namespace and all of its topics, even those that are in use.
 pub(crate) async fn delete_with_topics(admin: &Admin, name: &str) -> Result<(), Refusal> {
     let name = NamespaceName::parse(name).map_err(|error| Refusal::precondition(error.to_string()))?;
     for domain in [Domain::Persistent, Domain::NonPersistent] {
@@ -149,7 +150,7 @@ pub(crate) async fn delete_with_topics(admin: &Admin, name: &str) -> Result<(), 
     }
     for topic in admin.broker.topics(&name, TopicsMode::All, true).await? {
         match admin.broker.delete_topic(&parse(&topic)?, true).await {
-            // Somebody else was faster.
+            // The topic was deleted concurrently.
             Err(error) if error.kind == Kind::TopicNotFound => {}
             result => result?,
         }
@@ -225,7 +226,7 @@ async fn unload_bundle(
     reply::done()
 }
 
-/// Other brokers ask for this when they delete the namespace.
+/// Deletes a bundle. Other brokers call this when they delete the namespace.
 async fn remove_bundle(
     State(admin): State<Admin>,
     Path((tenant, namespace, bundle)): Path<(String, String, String)>,
@@ -236,7 +237,7 @@ async fn remove_bundle(
     reply::done()
 }
 
-/// The topics of a whole namespace or of one of its bundles, and perhaps one subscription of theirs.
+/// Selects the topics of a namespace or of one of its bundles, and optionally one subscription on them.
 #[derive(Deserialize)]
 struct Many {
     tenant: String,
@@ -246,7 +247,7 @@ struct Many {
 }
 
 impl Many {
-    /// The persistent topics; none when the namespace is not there, which the original does not mind without a bundle.
+    /// The selected persistent topics. As in Pulsar, a missing namespace gives an empty list unless a bundle is named.
     async fn topics(&self, admin: &Admin) -> Result<Vec<TopicName>, Refusal> {
         let name = path::namespace(&self.tenant, &self.namespace)?;
         if self.bundle.is_some() && admin.broker.namespace(&name).await?.is_none() {
@@ -270,7 +271,8 @@ impl Many {
         Ok(topics)
     }
 
-    /// Each subscription that is meant, if the caller may do that to all of them: some may be kept for other roles.
+    /// The selected subscriptions. Fails unless the caller is authorized for `operation` on all of them, because some
+    /// may be restricted to other roles.
     async fn subscriptions(
         &self,
         admin: &Admin,
@@ -292,7 +294,7 @@ impl Many {
         Ok(all)
     }
 
-    /// Refuses a range that is no bundle of the namespace.
+    /// Refuses a range that is not a bundle of the namespace.
     async fn check_bundle(&self, admin: &Admin) -> Result<(), Refusal> {
         let Some(range) = &self.bundle else { return Ok(()) };
         let policies = policies::of(admin, &self.tenant, &self.namespace).await?;
@@ -304,7 +306,7 @@ impl Many {
     }
 }
 
-/// What has gone in the meantime, or was never there, needs nothing.
+/// Treats a missing topic or subscription as success.
 fn if_there(result: Result<(), broker::BrokerError>) -> Result<(), Refusal> {
     match result {
         Err(error) if matches!(error.kind, Kind::TopicNotFound | Kind::SubscriptionNotFound) => Ok(()),
@@ -337,7 +339,8 @@ async fn unsubscribe(
     reply::done()
 }
 
-/// Where the topics of a bundle lie in its range: all, or those that are named, a partitioned one by its partitions.
+/// Responds with the hash of each topic in a bundle: all topics, or those named in the query. A partitioned topic is
+/// reported by its partitions.
 async fn hash_positions(
     State(admin): State<Admin>,
     Path(many): Path<Many>,
@@ -346,7 +349,7 @@ async fn hash_positions(
     many.check_bundle(&admin).await?;
     let mut named = Vec::new();
     for (_, name) in query.iter().filter(|(key, _)| key == "topics") {
-        // The original's client escapes them twice.
+        // Pulsar's client URL-encodes the names twice.
         let name = decode_form(name).filter(|_| !name.contains("://")).unwrap_or(name.into());
         named.push(TopicName::parse(&name).map_err(|error| Refusal::precondition(error.to_string()))?);
     }

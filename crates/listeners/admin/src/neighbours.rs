@@ -1,4 +1,4 @@
-//! The way to the other brokers of a cluster: their admin REST.
+//! The client for requests to the other brokers of the cluster, through their admin REST API.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use bytes::Bytes;
 use http_client::escaped;
 use serde_json::{Value, json};
 
-/// How long another broker may take, and its largest answer: the statistics of a topic with many consumers.
+/// Timeout and maximum response size of a request to another broker. The largest response is the statistics of a topic
+/// with many consumers.
 const LIMITS: http_client::Limits = http_client::Limits { time: Duration::from_secs(30), answer_bytes: 64 << 20 };
 
-/// Other brokers, of whichever make, over HTTP.
+/// An HTTP client for other brokers, whether they run Hulse or Pulsar.
 pub(crate) struct OverHttp {
-    /// Whom this broker believes, and what it shows to be let in.
+    /// The TLS trust settings and the credentials that this broker uses.
     pub(crate) options: ClientOptions,
 }
 
@@ -50,12 +51,12 @@ impl Neighbours for OverHttp {
     }
 }
 
-/// Names with a cluster in them have a REST of their own.
+/// The root path of the admin API. V1 names, which contain a cluster, use the unversioned API.
 fn root(namespace: &NamespaceName) -> &'static str {
     if namespace.cluster().is_some() { "/admin" } else { "/admin/v2" }
 }
 
-/// Method, path behind the topic, and body.
+/// The HTTP method, the path after the topic name, and the body of a forwarded request.
 fn request(errand: &Errand) -> (Method, String, Value) {
     let subscription = |name: &str| format!("/subscription/{}", escaped(&escaped(name)));
     let (method, path) = match errand {
@@ -106,44 +107,44 @@ impl OverHttp {
         let mut request = http_client::Request { method, body, ..http_client::Request::get(&address) };
         request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let shown = self.options.credentials.authorization().await.map_err(|error| {
-            BrokerError::new(Kind::Unknown, format!("cannot show the broker at {url} who asks: {}", because(&error)))
+            BrokerError::new(Kind::Unknown, format!("cannot obtain credentials for a request to the broker at {url}: {}", because(&error)))
         })?;
         if let Some(shown) = shown.and_then(|shown| HeaderValue::from_str(&shown).ok()) {
             request.headers.insert(header::AUTHORIZATION, shown);
         }
         let answer = http_client::send(request, LIMITS, self.options.tls.as_ref()).await;
         let http_client::Answer { status, body, .. } = answer.map_err(|error| {
-            BrokerError::new(Kind::ServiceNotReady, format!("the broker at {url} does not answer: {}", because(&error)))
+            BrokerError::new(Kind::ServiceNotReady, format!("the request to the broker at {url} failed: {}", because(&error)))
         })?;
         let value = if body.is_empty() { Some(Value::Null) } else { serde_json::from_slice(&body).ok() };
         if status.is_success() {
             return value.ok_or_else(|| {
-                BrokerError::new(Kind::Unknown, format!("the broker at {url} does not answer in JSON"))
+                BrokerError::new(Kind::Unknown, format!("the response of the broker at {url} is not valid JSON"))
             });
         }
         let reason = value.as_ref().and_then(|value| value["reason"].as_str());
         let reason = reason.unwrap_or(match status {
-            StatusCode::UNAUTHORIZED => "another broker does not let this one in: see brokerClientAuthenticationPlugin",
-            _ => "it gives no reason",
+            StatusCode::UNAUTHORIZED => "authentication with another broker failed: check brokerClientAuthenticationPlugin",
+            _ => "another broker refused the request without giving a reason",
         });
         Err(BrokerError::new(kind(status), reason))
     }
 }
 
-/// What a refusal means. What a caller does not tell apart is not told apart here.
+/// Maps an HTTP error status to an error kind, distinguishing only the cases that callers act on.
 fn kind(status: StatusCode) -> Kind {
     match status {
         StatusCode::NOT_FOUND => Kind::TopicNotFound,
         StatusCode::CONFLICT => Kind::AlreadyExists,
         StatusCode::PRECONDITION_FAILED => Kind::PreconditionFailed,
         StatusCode::METHOD_NOT_ALLOWED => Kind::NotAllowed,
-        // It has changed hands meanwhile.
+        // Ownership has changed in the meantime.
         StatusCode::TEMPORARY_REDIRECT | StatusCode::SERVICE_UNAVAILABLE => Kind::ServiceNotReady,
         _ => Kind::Unknown,
     }
 }
 
-/// The innermost cause, which says most.
+/// The message of the innermost error, which is the most specific one.
 fn because(error: &dyn std::error::Error) -> String {
     std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string()
 }

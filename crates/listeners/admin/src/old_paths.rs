@@ -1,14 +1,15 @@
-//! Paths of the first admin REST, whose namespaces lie in a cluster: `tenant/cluster/namespace`.
+//! Paths of the V1 admin API, whose namespace names contain a cluster: `tenant/cluster/namespace`.
 //!
-//! They are translated here, once, into those of today; no other module knows them. Cluster and namespace become one part of the
-//! path, with the slash between them escaped, so that names with a cluster come out of the same routes as all others.
+//! They are translated to V2 paths here, so that no other module needs to know them. The cluster and the namespace
+//! become one path segment with an escaped slash between them, so V1 names use the same routes as all other names.
 
 use axum::extract::Request;
 use axum::http::Uri;
 
 use crate::elsewhere::AskedFor;
 
-/// Old path, and the path of today. `{}` is one part, `*` at the end whatever follows. The first that fits counts.
+/// Pairs of a V1 pattern and its V2 pattern. `{}` matches one segment, and a final `*` matches the rest of the path.
+/// The first match wins.
 const PATHS: &[(&str, &str)] = &[
     ("/admin/brokers*", "/admin/v2/brokers*"),
     ("/admin/broker-stats/destinations", "/admin/v2/broker-stats/topics"),
@@ -30,7 +31,8 @@ const PATHS: &[(&str, &str)] = &[
     ("/lookup/v2/destination/{}/{}/{}/{}*", "/lookup/v2/topic/{}/{}/{}%2F{}*"),
 ];
 
-/// Gives a request the path of today, if it has an old one. What was asked for stays in it as [`AskedFor`].
+/// Rewrites a V1 path to its V2 equivalent, and keeps the request's URI as an [`UntranslatedUri`] extension. Other
+/// requests are unchanged.
 pub(crate) fn renew(mut request: Request) -> Request {
     let Some(mut path_and_query) =
         PATHS.iter().find_map(|(old, new)| Some(fill(new, &fit(old, request.uri().path())?)))
@@ -41,7 +43,7 @@ pub(crate) fn renew(mut request: Request) -> Request {
         path_and_query = format!("{path_and_query}?{query}");
     }
     let mut parts = request.uri().clone().into_parts();
-    // Made of parts of a valid path, so it is one.
+    // The path is built from segments of a valid path, so it is valid.
     parts.path_and_query = path_and_query.parse().ok();
     if let Ok(uri) = Uri::from_parts(parts) {
         let asked = std::mem::replace(request.uri_mut(), uri);
@@ -50,7 +52,7 @@ pub(crate) fn renew(mut request: Request) -> Request {
     request
 }
 
-/// What stands in the path for each `{}` of the pattern, and for its `*`. `None`: it does not fit.
+/// The parts of `path` that match each `{}` and the `*` of the pattern. `None` if the path does not match.
 fn fit<'p>(pattern: &str, path: &'p str) -> Option<Vec<&'p str>> {
     let (pattern, is_open) = pattern.strip_suffix('*').map_or((pattern, false), |pattern| (pattern, true));
     let mut between = pattern.split("{}");

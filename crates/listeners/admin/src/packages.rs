@@ -1,4 +1,4 @@
-//! Packages of functions and connectors: uploaded, listed, downloaded.
+//! `/admin/v3/packages`: uploading, listing and downloading packages of functions and connectors.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -29,7 +29,7 @@ pub(crate) fn routes() -> Routes {
         .route(&format!("{all}/{{name}}/{{version}}/metadata"), get(RIGHT, metadata).put(RIGHT, describe))
 }
 
-/// What the path does not have of the name is empty.
+/// Returns the package store and the package name in the path. Parts of the name that the path lacks are empty.
 fn asked<'a>(admin: &'a Admin, found: &Found) -> Result<(&'a Packages, PackageName), Refusal> {
     let off =
         || Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "Package Management Service is not enabled in the broker.");
@@ -38,14 +38,14 @@ fn asked<'a>(admin: &'a Admin, found: &Found) -> Result<(&'a Packages, PackageNa
         ["kind", "name", "version"].map(|part| found.param(part).unwrap_or_default().to_owned());
     let Some(kind) = PACKAGE_KINDS.into_iter().find(|known| known.eq_ignore_ascii_case(&kind)) else {
         return Err(Refusal::precondition(format!(
-            "`{kind}` is no type of packages: there are {}",
+            "`{kind}` is not a package type: expected one of {}",
             PACKAGE_KINDS.join(", ")
         )));
     };
     let is_wrong = |part: &str| part.len() > MAX_NAME_BYTES || part.contains(['/', '@']) || [".", ".."].contains(&part);
     if is_wrong(&name) || is_wrong(&version) {
         let reason = format!(
-            "name and version of a package have at most {MAX_NAME_BYTES} bytes, no `/` or `@`, and not only dots"
+            "invalid package name or version: expected at most {MAX_NAME_BYTES} bytes, no `/` or `@`, and neither `.` nor `..`"
         );
         return Err(Refusal::precondition(reason));
     }
@@ -88,13 +88,13 @@ async fn upload(State(admin): State<Admin>, found: Found, headers: HeaderMap, bo
     let metadata = reply::body(fields.remove("metadata").unwrap_or_default())?.unwrap_or_default();
     let now = now_ms();
     let metadata = PackageMetadata { create_time: now, modification_time: now, ..metadata };
-    // A deletion of the namespace may overtake the upload.
+    // The namespace may be deleted during the upload.
     let stays = admin.broker.check_namespace_stays(&name.namespace);
     packages.upload(&name, metadata, body.slice_ref(content), stays).await?;
     reply::done()
 }
 
-/// With its length, so that clients notice when an entry cannot be read.
+/// Streams a package. The response has a `Content-Length`, so that clients notice when an entry cannot be read.
 async fn download(State(admin): State<Admin>, found: Found) -> Answer {
     let (packages, name) = asked(&admin, &found)?;
     let (package, packages) = (packages.find(&name).await?, packages.clone());
@@ -115,7 +115,7 @@ async fn remove(State(admin): State<Admin>, found: Found) -> Answer {
     reply::done()
 }
 
-#[expect(clippy::disallowed_methods, reason = "the door reads the clock")]
+#[expect(clippy::disallowed_methods, reason = "the listener reads the clock for package timestamps")]
 fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
 }

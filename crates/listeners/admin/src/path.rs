@@ -1,4 +1,4 @@
-//! Names out of URL paths.
+//! Extractors for the tenant, namespace, topic and subscription names in URL paths.
 
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
@@ -12,27 +12,30 @@ pub(crate) fn namespace(tenant: &str, namespace: &str) -> Result<NamespaceName, 
         .map_err(|_| Refusal::precondition("Namespace name is not valid"))
 }
 
-/// The topic of a path with `{tenant}`, `{namespace}` and `{topic}`. The same endpoints exist for both domains: the routes
-/// of each carry theirs as an extension.
+/// Extracts the topic from a path with `{tenant}`, `{namespace}` and `{topic}`. Both domains have the same endpoints,
+/// so each route carries its domain as a request extension.
 pub(crate) struct Topic(pub(crate) TopicName);
 
-/// In the place of a topic it stands for the list of partitioned topics, or for a topic of that name: the method tells.
+/// In the topic's position of a path, this means either the list of partitioned topics or a topic with this name,
+/// depending on the method.
 const PARTITIONED: &str = "partitioned";
 
-/// The same for what only the topic's own broker can say: who asks about another's is sent there. A partitioned topic has as many
-/// brokers as partitions, and any of them asks the others.
+/// Like [`Topic`], but redirects to the topic's owner if that is another broker. A partitioned topic has no single
+/// owner, so any broker serves the request and queries the owners of the partitions.
 pub(crate) struct ServedTopic(pub(crate) TopicName);
 
-/// The same for policies, which those of a partitioned topic have in common: they are asked of the broker that its own name leads to.
+/// Like [`ServedTopic`], but a partitioned topic is also redirected, to the broker that its own name maps to. It is
+/// used for policies, which all partitions share.
 pub(crate) struct OwnTopic(pub(crate) TopicName);
 
-/// The same with a `{subscription}` behind it.
+/// Like [`ServedTopic`], for a path that also has a `{subscription}`.
 pub(crate) struct Subscription {
     pub(crate) topic: TopicName,
     pub(crate) name: String,
 }
 
-/// What stands in the path of a request. Whoever asks for rights and whoever does the work read it here, so that both mean the same.
+/// The parameters in a request's path. Both authorization and the handlers read names through this type, so they always
+/// refer to the same object.
 pub(crate) struct Found {
     domain: Domain,
     params: RawPathParams,
@@ -49,23 +52,23 @@ impl Found {
         Ok(Self { domain, params })
     }
 
-    /// As decoded from the URL.
+    /// A path parameter, URL-decoded.
     pub(crate) fn param(&self, name: &str) -> Option<&str> {
         self.params.iter().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
-    /// The original's clients escape the name of a subscription twice, the first time as forms do.
+    /// The subscription name. Pulsar's clients encode it twice, first with form encoding.
     pub(crate) fn subscription(&self) -> Option<String> {
         self.param("subscription").map(|name| form_decoded(name).unwrap_or_else(|| name.to_owned()))
     }
 
-    /// Of the namespace, if there is one.
+    /// The tenant name. If the path has a namespace, it is that namespace's tenant.
     pub(crate) fn tenant(&self) -> Result<String, Refusal> {
         if self.param("namespace").is_some() {
             return Ok(self.namespace()?.tenant().to_owned());
         }
         let tenant = self.param("tenant").unwrap_or_default();
-        // A name with a slash would be that of a namespace.
+        // Refuse a tenant name with a slash, which would be parsed as a namespace.
         let is_name = NamespaceName::parse(&format!("{tenant}/x")).is_ok_and(|name| name.cluster().is_none());
         if is_name { Ok(tenant.to_owned()) } else { Err(Refusal::precondition("Tenant name is not valid")) }
     }
@@ -82,7 +85,7 @@ impl Found {
     }
 }
 
-/// `None`: it is not escaped like that.
+/// Decodes form encoding. `None` if `text` is not validly encoded.
 fn form_decoded(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
@@ -116,13 +119,13 @@ impl<S: Send + Sync> FromRequestParts<S> for Topic {
     }
 }
 
-/// Refuses with the way to another broker, if that has the topic.
+/// Fails with a redirect if another broker owns the topic.
 pub(crate) async fn find_elsewhere(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
     match admin.broker.lookup(topic).await {
         Ok(owner) if !owner.local => {
             Err(Refusal::elsewhere(WebAddress { url: owner.web_service_url, url_tls: owner.web_service_url_tls }))
         }
-        // What is wrong is told by whoever does the work.
+        // The handler reports lookup errors.
         Ok(_) | Err(_) => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! Who may do what: grants are given, shown and taken back here; `access` decides by them.
+//! Endpoints that grant, list and revoke permissions. The `authorization` crate makes its decisions from these grants.
 
 use std::collections::BTreeMap;
 
@@ -22,26 +22,27 @@ const ACTIONS: [&str; 6] = ["produce", "consume", "functions", "sources", "sinks
 
 type ByRole = BTreeMap<String, Vec<String>>;
 
-/// `auth_policies` in the stored policies.
+/// The `auth_policies` field of the stored namespace policies.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct AuthPolicies {
     namespace_auth: ByRole,
-    /// By full topic name.
+    /// Grants on topics, keyed by the full topic name.
     destination_auth: BTreeMap<String, ByRole>,
     subscription_auth_roles: BTreeMap<String, Vec<String>>,
 }
 
-/// Below `/namespaces`.
+/// Routes below `/namespaces`.
 pub(crate) fn namespace_routes() -> Routes {
     let base = "/{tenant}/{namespace}/permissions";
     let (look, giving) = (Right::Namespace(Do::GetPermission), Right::Namespace(Do::GrantPermission));
     let taking = Right::Namespace(Do::RevokePermission);
     Routes::new()
-        // Their tenant stands in the body. With routes of their own they would hide tenants of their names.
+        // `grantPermissionsOnTopics` and `revokePermissionsOnTopics` have their tenant in the body. Separate routes for
+        // them would shadow tenants with those names.
         .route("/{tenant}", post(Right::Open, change_several))
         .route(base, get(look, of_namespace))
-        // Also a role and a subscription of that name: the method tells.
+        // `subscription` can also be the name of a role or of a subscription. The HTTP method decides which is meant.
         .route(
             &format!("{base}/subscription"),
             get(look, of_subscriptions)
@@ -58,7 +59,7 @@ pub(crate) fn namespace_routes() -> Routes {
         .route(&format!("{base}/{{subscription}}/{{role}}"), delete(taking, revoke_subscription))
 }
 
-/// Below `/persistent` and `/non-persistent`.
+/// Routes below `/persistent` and `/non-persistent`.
 pub(crate) fn topic_routes() -> Routes {
     use Right::TenantAdmin;
     let base = "/{tenant}/{namespace}/{topic}/permissions";
@@ -92,7 +93,7 @@ fn actions(body: Body) -> Result<Vec<String>, Refusal> {
     known(body.parse()?)
 }
 
-/// Unknown actions are left out, as the original does.
+/// Validates a list of actions. Unknown actions are dropped, as in Pulsar.
 fn known(actions: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
     let Some(mut actions) = actions else {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "Actions should not be null"));
@@ -101,7 +102,7 @@ fn known(actions: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
     Ok(in_order(actions))
 }
 
-/// Each action once, in the original's order.
+/// Sorts the actions into Pulsar's order and removes duplicates.
 fn in_order(mut actions: Vec<String>) -> Vec<String> {
     actions.sort_unstable_by_key(|action| ACTIONS.iter().position(|known| known == action));
     actions.dedup();
@@ -170,13 +171,13 @@ async fn revoke_subscription(
     reply::done()
 }
 
-/// What holds for the topic by its own grants and by those of its namespace.
+/// Responds with the effective grants of a topic: its own and those of its namespace.
 async fn of_topic(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     check_exists(&admin, &topic).await?;
     let policies = admin.broker.namespace(&topic.namespace()).await?.unwrap_or_default();
     let auth = read(&policies)?;
     let mut all = auth.namespace_auth;
-    // A partition also has what its topic was granted.
+    // A partition also has the grants of its partitioned topic.
     for name in [topic.partitioned_topic().to_string(), topic.to_string()] {
         for (role, actions) in auth.destination_auth.get(&name).into_iter().flatten() {
             let known: &mut Vec<String> = all.entry(role.clone()).or_default();
@@ -213,7 +214,7 @@ async fn revoke_topic(State(admin): State<Admin>, Topic(topic): Topic, Path(Role
     reply::done()
 }
 
-/// A grant that has outlived its topic can be taken back, too.
+/// Checks that the topic exists or still has grants. A grant that has outlived its topic can also be revoked.
 async fn check_revocable(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
     let policies = admin.broker.namespace(&topic.namespace()).await?.unwrap_or_default();
     if !read(&policies)?.destination_auth.contains_key(topic.as_str()) {
@@ -240,7 +241,8 @@ struct OnTopic {
     actions: Option<Vec<String>>,
 }
 
-/// `grantPermissionsOnTopics` and `revokePermissionsOnTopics`: on topics of one namespace, all or nothing, by an admin of its tenant.
+/// Handles `grantPermissionsOnTopics` and `revokePermissionsOnTopics`. All topics must be in one namespace, the caller
+/// must be an admin of its tenant, and the change is atomic.
 async fn change_several(
     State(admin): State<Admin>,
     found: Found,
@@ -259,7 +261,7 @@ async fn change_several(
     }
     let namespace = all.first().map(|(topic, ..)| topic.namespace());
     let Some(namespace) = namespace.filter(|first| all.iter().all(|(topic, ..)| topic.namespace() == *first)) else {
-        return Err(Refusal::new(StatusCode::BAD_REQUEST, "expected topics, all of one namespace"));
+        return Err(Refusal::new(StatusCode::BAD_REQUEST, "expected one or more topics, all in the same namespace"));
     };
     let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
     require(&admin, &caller, Right::TenantAdmin, Object::Tenant(namespace.tenant())).await?;

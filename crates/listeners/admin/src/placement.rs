@@ -1,4 +1,5 @@
-//! Where namespaces are served and stored: isolation policies, failure domains, affinity groups, and the splitting of bundles.
+//! Endpoints that control where namespaces are served and stored: isolation policies, failure domains, affinity groups
+//! and bundle splitting.
 
 use authorization::{Access, Caller, PolicyName, Right, TenantOperation};
 use axum::Extension;
@@ -17,10 +18,10 @@ use crate::rights::{Routes, get, put, require};
 
 const MAX_GROUP_BYTES: usize = 255;
 
-/// Each part of a split costs a node in the metadata store.
+/// Maximum number of boundaries in one split. Each resulting bundle costs a node in the metadata store.
 const MAX_CUTS: usize = 1024;
 
-/// Below `/clusters`.
+/// Routes below `/clusters`.
 pub(crate) fn of_clusters() -> Routes {
     use Right::SuperUser;
     let isolation = "/{cluster}/namespaceIsolationPolicies";
@@ -39,7 +40,7 @@ pub(crate) fn of_clusters() -> Routes {
         )
 }
 
-/// Below `/namespaces`.
+/// Routes below `/namespaces`.
 pub(crate) fn of_namespaces() -> Routes {
     use Right::SuperUser;
     let [look, change] =
@@ -133,7 +134,8 @@ async fn broker(State(admin): State<Admin>, Path((cluster, broker)): InCluster) 
     reply::json(kept_for(&broker, &Isolation::new(&policies, drop), &policies))
 }
 
-/// The namespaces of all policies that name the broker; the answer has room for the name of one policy only.
+/// The namespaces of all isolation policies that match the broker. The response format has a field for only one policy
+/// name, which gets the last match.
 fn kept_for(broker: &str, isolation: &Isolation, policies: &IsolationPolicies) -> Value {
     let rules: Vec<_> =
         isolation.0.iter().filter(|rule| rule.is_primary(broker) || rule.is_secondary(broker)).collect();
@@ -155,13 +157,14 @@ async fn group(State(admin): State<Admin>, found: Found) -> Answer {
         .map_or_else(reply::done, reply::word)
 }
 
-/// The body is the name as it stands: Java's client sends it bare, Go's with quotes, and each expects back what it has sent.
+/// Sets the anti-affinity group to the raw request body. The Java client sends the name bare and the Go client sends it
+/// quoted, and each expects to read back what it sent.
 async fn join_group(State(admin): State<Admin>, found: Found, name: String) -> Answer {
     if name.trim().is_empty() {
         return Err(Refusal::precondition("antiAffinityGroup can't be empty"));
     }
     if name.len() > MAX_GROUP_BYTES {
-        return Err(Refusal::precondition(format!("the name of a group may have {MAX_GROUP_BYTES} bytes")));
+        return Err(Refusal::precondition(format!("the name of an anti-affinity group may have at most {MAX_GROUP_BYTES} bytes")));
     }
     keep_apart(&admin, &found, Some(name)).await
 }
@@ -180,13 +183,13 @@ async fn keep_apart(admin: &Admin, found: &Found, group: Option<String>) -> Answ
 
 #[derive(Deserialize)]
 pub(crate) struct MembersQuery {
-    /// Java's client has the older word.
+    /// The Java client uses the older parameter name `property`.
     #[serde(alias = "property")]
     tenant: Option<String>,
 }
 
-/// `/{cluster}/antiAffinity/{group}`. With a route of its own it would hide the policies of a namespace of that name. The tenant is
-/// not in the path, so the right is asked for here.
+/// Handles `/{cluster}/antiAffinity/{group}`. A separate route would shadow the policies of a namespace named
+/// `antiAffinity`. The tenant is not in the path, so this handler checks the permission itself.
 pub(crate) async fn members(
     State(admin): State<Admin>,
     Extension(caller): Extension<Caller>,
@@ -198,7 +201,7 @@ pub(crate) async fn members(
     }
     let is_name = |tenant: &String| path::namespace(tenant, "x").is_ok_and(|name| name.cluster().is_none());
     let Some(tenant) = query.tenant.filter(is_name) else {
-        return Err(Refusal::new(StatusCode::BAD_REQUEST, "name the tenant whose namespaces are meant: ?tenant=NAME"));
+        return Err(Refusal::new(StatusCode::BAD_REQUEST, "the tenant is missing or invalid: add ?tenant=NAME"));
     };
     require(&admin, &caller, Right::Tenant(TenantOperation::ListNamespaces), Object::Tenant(&tenant)).await?;
     check_cluster(&admin, &cluster).await?;
@@ -257,7 +260,7 @@ async fn split(State(admin): State<Admin>, found: Found, Asked(query): Asked<Spl
         other => {
             let known = "range_equally_divide, topic_count_equally_divide, specified_positions_divide";
             return Err(Refusal::precondition(format!(
-                "`{other}` is no algorithm to split bundles: there are {known}"
+                "`{other}` is not a bundle split algorithm: expected one of {known}"
             )));
         }
     };

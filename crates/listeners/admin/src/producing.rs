@@ -1,4 +1,4 @@
-//! Messages that are published by a request: `POST /topics/…`. Each request is a producer for as long as it takes.
+//! Publishing over REST: `POST /topics/…`. Each request opens a producer that lasts as long as the request.
 
 mod values;
 
@@ -30,14 +30,15 @@ use crate::request::{Body, whole_number};
 use crate::rights::{Routes, post};
 use crate::{Admin, absent};
 
-/// Together they bound what a small body may grow to: each message has the name.
+/// Limits on the messages per request and on the producer name. Every message repeats the name, so together they bound
+/// how much a small body can expand.
 const MAX_MESSAGES: usize = 10_000;
 const MAX_NAME_BYTES: usize = 256;
 
-/// Clients wait as long for a receipt.
+/// How long to wait for a receipt. Client libraries use the same timeout.
 const RECEIPT_TIME: Duration = Duration::from_secs(30);
 
-/// Below `/topics`.
+/// Routes below `/topics`.
 pub(crate) fn routes() -> Routes {
     let (topic, right) = ("/{domain}/{tenant}/{namespace}/{topic}", Right::Topic(TopicOperation::Produce));
     Routes::new()
@@ -69,10 +70,10 @@ struct Message {
     deliver_after_ms: Option<i64>,
 }
 
-/// Of one message.
+/// The result of publishing one message.
 type Outcome = Result<Position, Arc<str>>;
 
-/// The original's code for every message that has failed.
+/// The error code that Pulsar reports for every failed message.
 const FAILED: u8 = 2;
 
 async fn produce(
@@ -87,7 +88,7 @@ async fn produce(
     let name = order.producer_name.filter(|name| !name.is_empty()).unwrap_or_else(|| "RestProducer".to_owned());
     if order.messages.len() > MAX_MESSAGES || name.len() > MAX_NAME_BYTES {
         return Err(bad(format!(
-            "expected at most {MAX_MESSAGES} messages, and a producerName of {MAX_NAME_BYTES} bytes"
+            "expected at most {MAX_MESSAGES} messages and a producerName of at most {MAX_NAME_BYTES} bytes"
         )));
     }
     let topic = choose(&admin, &found).await?;
@@ -101,7 +102,7 @@ async fn produce(
         }
         None => values::schema(order.key_schema.as_deref(), order.value_schema.as_deref()).map_err(bad)?,
     };
-    // All are looked at before anything is stored, their schema included.
+    // Validate all messages and their schema before anything is stored.
     let encoding = Encoding::of(&schema).map_err(bad)?;
     let mut messages: Vec<Built> = Vec::with_capacity(order.messages.len());
     for (index, message) in order.messages.into_iter().enumerate() {
@@ -120,7 +121,8 @@ async fn produce(
     let schema = Some(schema).filter(|schema| schema.kind != SchemaType::None);
     let request = NewProducer { schema, peer, ..new_producer(topic.clone(), Arc::clone(&outbox)) };
     let (producer, created) = admin.broker.create_producer(request).await?;
-    // Under a rate it can take long, and who has given up sends it all again. No order matters.
+    // Under a rate limit this can take long, so stop if the client disconnects: it resends everything anyway. The order
+    // of the branches does not matter.
     let outcomes = tokio::select! {
         outcomes = send(&producer, &outbox, messages, created.schema_version) => outcomes,
         Some(()) = OptionFuture::from(client.map(|Extension(client)| client.hangs_up())) => Vec::new(),
@@ -135,7 +137,7 @@ async fn produce(
     reply::json(json!({ "messagePublishResults": results, "schemaVersion": version }))
 }
 
-/// One without a name or a schema, beside any others.
+/// The request for a shared producer without a name or a schema.
 pub(crate) fn new_producer(topic: TopicName, outbox: Arc<Outbox>) -> NewProducer {
     NewProducer {
         topic,
@@ -156,7 +158,8 @@ pub(crate) fn new_producer(topic: TopicName, outbox: Arc<Outbox>) -> NewProducer
     }
 }
 
-/// Where the messages go. Requests that name no partition take turns among those of this broker.
+/// Chooses the topic or partition to publish to. Requests that name no partition go round-robin over the partitions
+/// that this broker owns.
 async fn choose(admin: &Admin, found: &Found) -> Result<TopicName, Refusal> {
     let topic = found.topic()?;
     absent::check_exists(admin, &topic).await?;
@@ -164,7 +167,7 @@ async fn choose(admin: &Admin, found: &Found) -> Result<TopicName, Refusal> {
     let chosen = match found.param("number") {
         Some(number) => match number.parse().ok().filter(|index| *index < count) {
             Some(index) => topic.partition(index),
-            None => return Err(Refusal::not_found(format!("{topic} has {count} partitions, and none is `{number}`"))),
+            None => return Err(Refusal::not_found(format!("partition `{number}` does not exist: {topic} has {count} partitions"))),
         },
         None if count == 0 => topic,
         None => {
@@ -181,10 +184,10 @@ async fn choose(admin: &Admin, found: &Found) -> Result<TopicName, Refusal> {
     Ok(chosen)
 }
 
-/// With its payload.
+/// A message's metadata and payload.
 type Built = (MessageMetadata, Vec<u8>);
 
-/// `next_id`: the lowest sequence id that it may have.
+/// Validates and encodes one message. `next_id` is the lowest sequence id that it may have.
 fn build(message: Value, producer: &str, next_id: u64, encoding: &Encoding, max_bytes: usize) -> Result<Built, String> {
     let message: Message = serde_json::from_value(message).map_err(|error| error.to_string())?;
     let (key, payload) = encoding.encode(message.key, &message.payload)?;
@@ -214,12 +217,15 @@ fn build(message: Value, producer: &str, next_id: u64, encoding: &Encoding, max_
         ..Default::default()
     };
     if metadata.encoded_len() + payload.len() > max_bytes {
-        return Err(format!("it is larger than {max_bytes} bytes (maxMessageSize)"));
+        return Err(format!("the message is larger than {max_bytes} bytes (maxMessageSize)"));
     }
     Ok((metadata, payload))
 }
 
-/// The first message goes alone: with its receipt the topic's rates are known. Under one, so do all others.
+/// Publishes the messages and returns the outcome of each.
+///
+/// The first message is sent alone, because the topic's rate limits are known once its receipt arrives. If there is a
+/// rate limit, all other messages are also sent one at a time.
 async fn send(producer: &ProducerHandle, outbox: &Outbox, messages: Vec<Built>, version: Option<i64>) -> Vec<Outcome> {
     let count = messages.len();
     let version = version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes()));
@@ -231,7 +237,7 @@ async fn send(producer: &ProducerHandle, outbox: &Outbox, messages: Vec<Built>, 
             sequence_id: metadata.sequence_id,
             highest_sequence_id: None,
             messages: 1,
-            payload_crc: block.verify().expect("its checksum was just made"),
+            payload_crc: block.verify().expect("the checksum was just computed"),
             payload: block.into_bytes(),
             is_chunk: false,
             transaction: None,
@@ -249,7 +255,7 @@ async fn send(producer: &ProducerHandle, outbox: &Outbox, messages: Vec<Built>, 
                     Outgoing::SendError { message, .. } => outcomes.push(Err(message)),
                     Outgoing::Limits { limits, .. } => rates = limits,
                     Outgoing::CloseProducer { .. } => break 'sending,
-                    // For consumers.
+                    // The other items are for consumers.
                     _ => {}
                 }
             }
@@ -259,11 +265,11 @@ async fn send(producer: &ProducerHandle, outbox: &Outbox, messages: Vec<Built>, 
             tokio::time::sleep(until - now).await;
         }
     }
-    outcomes.resize(count, Err("no receipt has come: the message may be stored or not".into()));
+    outcomes.resize(count, Err("no receipt arrived: the message may or may not have been stored".into()));
     outcomes
 }
 
-#[expect(clippy::disallowed_methods, reason = "the door reads the clock")]
+#[expect(clippy::disallowed_methods, reason = "the listener reads the clock for timestamps")]
 pub(crate) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }

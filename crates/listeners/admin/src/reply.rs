@@ -1,4 +1,4 @@
-//! Answers: the one place that chooses status codes for what the broker says.
+//! HTTP responses. This is the only place that maps the broker's errors to status codes.
 
 use axum::Json;
 use axum::http::{StatusCode, header};
@@ -10,13 +10,13 @@ use serde_json::json;
 use crate::elsewhere::Elsewhere;
 pub(crate) use crate::request::ForceQuery;
 
-/// A refused request.
+/// An error response or a redirect.
 #[derive(Debug)]
 pub(crate) struct Refusal {
     status: StatusCode,
     reason: String,
     form: Form,
-    /// What the broker said, if it was the broker and nobody has found the words for it yet.
+    /// The kind of the broker error that this came from, until an endpoint replaces the status and message.
     kind: Option<BrokerErrorKind>,
 }
 
@@ -25,7 +25,7 @@ enum Form {
     /// `{"reason":"…"}`
     Json,
     Text,
-    /// Another broker can do it.
+    /// A redirect to the broker that can serve the request.
     Redirect(Elsewhere),
 }
 
@@ -36,42 +36,44 @@ impl Refusal {
         Self { status, reason: reason.into(), form: Form::Json, kind: None }
     }
 
-    /// 307: the same request is to be made at the broker there.
+    /// A 307 response that makes the client repeat the request at another broker.
     pub(crate) fn elsewhere(there: WebAddress) -> Self {
         let form = Form::Redirect(Elsewhere(there.into()));
         Self { form, ..Self::new(StatusCode::TEMPORARY_REDIRECT, String::new()) }
     }
 
-    /// 404.
+    /// A 404 response.
     pub(crate) fn not_found(reason: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, reason)
     }
 
-    /// 412.
+    /// A 412 response.
     pub(crate) fn precondition(reason: impl Into<String>) -> Self {
         Self::new(StatusCode::PRECONDITION_FAILED, reason)
     }
 
-    /// 501: `what` (with its verb) would have no effect in this version, so it is not accepted.
+    /// A 501 response for an unsupported feature. `what` names the feature and includes the verb, as in
+    /// `geo-replication is`.
     pub(crate) fn not_yet(what: impl std::fmt::Display) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} not supported yet"))
     }
 
-    /// 400 with plain text: the body is not what is expected here.
+    /// A plain-text 400 response for an invalid body.
     pub(crate) fn malformed(error: impl std::fmt::Display) -> Self {
         let reason = format!("cannot read the JSON body: {error}");
         Self { form: Form::Text, ..Self::new(StatusCode::BAD_REQUEST, reason) }
     }
 
-    /// Puts an endpoint's own code where the original has one; refusals of another status stay as they are.
+    /// Replaces the status `usual` with `own`, for endpoints where Pulsar uses a different code. Other statuses are
+    /// unchanged.
     pub(crate) fn instead_of(self, usual: StatusCode, own: StatusCode) -> Self {
         if self.status == usual { Self { status: own, ..self } } else { self }
     }
 }
 
-/// Results whose refusal by the broker gets an endpoint's own code and words.
+/// Lets an endpoint replace a broker error with its own status and message.
 pub(crate) trait Say<T> {
-    /// What to answer when the broker refused for a reason of `kind`; other refusals stay as they are.
+    /// Responds with `status` and `reason` if the broker failed with `kind`. Other errors are unchanged.
     fn say(self, kind: BrokerErrorKind, status: StatusCode, reason: impl Into<String>) -> Result<T, Refusal>;
 }
 
@@ -86,7 +88,7 @@ impl<T, E: Into<Refusal>> Say<T> for Result<T, E> {
 
 #[cfg(test)]
 impl Refusal {
-    /// Code and reason.
+    /// The status code and the reason, as one line.
     pub(crate) fn line(&self) -> String {
         format!("{} {}", self.status.as_u16(), self.reason)
     }
@@ -134,7 +136,7 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// 204, the original's answer to almost every successful change.
+/// A 204 response, which Pulsar gives for almost every successful change.
 pub(crate) fn done() -> Answer {
     Ok(StatusCode::NO_CONTENT.into_response())
 }
@@ -147,17 +149,19 @@ pub(crate) fn text(body: impl Into<String>) -> Answer {
     Ok(([(header::CONTENT_TYPE, "text/plain")], body.into()).into_response())
 }
 
-/// Text that is no JSON under the content type of JSON: the original's form of lone words.
+/// Unquoted text with the JSON content type, which is how Pulsar returns a single string.
 pub(crate) fn word(body: impl Into<String>) -> Answer {
     Ok(([(header::CONTENT_TYPE, "application/json")], body.into()).into_response())
 }
 
-/// 200 with an empty body: a policy that is not set, which clients read as null, or one of the few changes that say so.
+/// A 200 response with an empty body. It is used for an unset policy, which clients read as null, and for the few
+/// changes that Pulsar confirms this way.
 pub(crate) fn nothing() -> Answer {
     Ok(StatusCode::OK.into_response())
 }
 
-/// The original's web server answers with a page of its own here, so clients fall back on the status line.
+/// The 404 response for an unknown path. Pulsar's web server returns an HTML page here, so clients fall back to the
+/// status line.
 pub(crate) async fn unknown_path() -> Response {
     unknown()
 }
@@ -171,7 +175,8 @@ pub(crate) async fn wrong_method() -> Response {
         .into_response()
 }
 
-/// Reads a JSON body: `None` when it is empty or `null` (Go's way of sending an absent map), 400 with plain text when it is malformed.
+/// Parses a JSON body. Returns `None` if it is empty or `null` (how the Go client sends an absent map), and a
+/// plain-text 400 if it is malformed.
 pub(crate) fn body<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, Refusal> {
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Ok(None);

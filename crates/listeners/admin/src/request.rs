@@ -1,4 +1,5 @@
-//! Requests: bodies and query parameters, read with the leniency of the original's JSON library and its refusals.
+//! Extractors for request bodies and query parameters. They follow the lenient parsing of Pulsar's JSON library, and
+//! Pulsar's error responses.
 
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
@@ -11,9 +12,10 @@ use serde_json::{Value, json};
 
 use crate::reply::{self, Refusal};
 
-/// A JSON body; empty is `None`.
+/// A JSON request body, which holds `None` if it is empty.
 ///
-/// 415 for another content type (an empty body needs none), 400 with plain text for malformed JSON.
+/// Extraction fails with 415 for another content type (an empty body needs none), and with a plain-text 400 for
+/// malformed JSON.
 pub(crate) struct Body(Option<Value>);
 
 impl<S: Send + Sync> FromRequest<S> for Body {
@@ -26,7 +28,7 @@ impl<S: Send + Sync> FromRequest<S> for Body {
             return Ok(Self(None));
         }
         if !is_json {
-            let reason = "the body has to be JSON, and to say so: send the header `Content-Type: application/json`";
+            let reason = "the body has to be JSON: send the header `Content-Type: application/json`";
             return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason).into_response());
         }
         match serde_json::from_slice(&bytes) {
@@ -37,7 +39,7 @@ impl<S: Send + Sync> FromRequest<S> for Body {
     }
 }
 
-/// `application/json` and what is derived from it (`application/vnd.….+json`).
+/// Whether the content type is `application/json` or derived from it (`application/vnd.….+json`).
 fn is_json(headers: &HeaderMap) -> bool {
     let Some(Ok(text)) = headers.get(header::CONTENT_TYPE).map(|value| value.to_str()) else { return false };
     let kind = text.split(';').next().unwrap_or(text).trim().to_ascii_lowercase();
@@ -54,25 +56,25 @@ impl Body {
         self.0
     }
 
-    /// For requests that bring the bundles of a namespace, or all its policies: the policies either way.
+    /// Normalizes a body that holds either a namespace's bundles or all of its policies to the latter form.
     pub(crate) fn or_bundles(self) -> Self {
         let is_bundles = |value: &Value| value.get("numBundles").is_some() || value.get("boundaries").is_some();
         Self(self.0.map(|value| if is_bundles(&value) { json!({ "bundles": value }) } else { value }))
     }
 
-    /// 400 when it is empty, with `what` it should hold.
+    /// Parses a body that must not be empty. `what` describes the expected content in the 400 response.
     pub(crate) fn required<T: DeserializeOwned>(self, what: &str) -> Result<T, Refusal> {
         self.parse()?
             .ok_or_else(|| Refusal::new(StatusCode::BAD_REQUEST, format!("the body is empty: send {what} as JSON")))
     }
 
-    /// `None` when it is empty; 400 when its shape is wrong. Unknown fields are ignored.
+    /// Parses the body. Returns `None` if it is empty, and 400 if it has the wrong shape. Unknown fields are ignored.
     pub(crate) fn parse<T: DeserializeOwned>(self) -> Result<Option<T>, Refusal> {
         self.0.map(|value| serde_json::from_value(value).map_err(Refusal::malformed)).transpose()
     }
 }
 
-/// Query parameters. One that cannot be read makes the whole path unknown, as in the original.
+/// Extracts query parameters. An invalid parameter gives the 404 of an unknown path, as in Pulsar.
 pub(crate) struct Asked<T>(pub(crate) T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Asked<T> {
@@ -86,17 +88,17 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Asked<T> {
     }
 }
 
-/// A boolean parameter: `true` in any case is true, everything else is false.
+/// Deserializes a boolean parameter: `true` in any letter case is true, and everything else is false.
 pub(crate) fn flag<'de, D: Deserializer<'de>>(from: D) -> Result<Option<bool>, D::Error> {
     Ok(Option::<String>::deserialize(from)?.map(|text| text.eq_ignore_ascii_case("true")))
 }
 
-/// A whole number as the original reads it: fractions are cut off, text with digits counts.
+/// Reads an integer as Pulsar does: fractions are truncated, and strings of digits are accepted.
 pub(crate) fn whole_number(value: &Value) -> Option<i64> {
     match value {
         Value::Number(number) => number.as_i64().or_else(|| {
             let number = number.as_f64()?.trunc();
-            // Beyond this range a double does not name one whole number any more.
+            // Beyond this range a double no longer represents a unique integer.
             (number.abs() < 9_007_199_254_740_992.0).then_some(number as i64)
         }),
         Value::String(text) => text.trim().parse().ok(),
@@ -104,7 +106,7 @@ pub(crate) fn whole_number(value: &Value) -> Option<i64> {
     }
 }
 
-/// What every deletion may be asked.
+/// The `force` query parameter of deletions.
 #[derive(Deserialize)]
 pub(crate) struct ForceQuery {
     #[serde(default, deserialize_with = "flag")]
@@ -112,7 +114,7 @@ pub(crate) struct ForceQuery {
 }
 
 impl ForceQuery {
-    /// Whether to delete what is in use, too.
+    /// Whether to delete the resource even if it is in use.
     pub(crate) fn force(&self) -> bool {
         self.force.unwrap_or(false)
     }

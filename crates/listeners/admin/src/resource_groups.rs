@@ -1,4 +1,4 @@
-//! Resource groups, and which one a namespace is in.
+//! Resource groups, and the assignment of namespaces to them.
 
 use authorization::{Access, PolicyName, Right};
 use axum::extract::{Path, State};
@@ -22,7 +22,7 @@ pub(crate) fn routes() -> Routes {
         .route("/{group}", get(SuperUser, read).put(SuperUser, write).delete(SuperUser, remove))
 }
 
-/// Below `/namespaces`.
+/// Routes below `/namespaces`.
 pub(crate) fn of_namespaces() -> Routes {
     let change = Right::NamespacePolicy(PolicyName::ResourceGroup, Access::Write);
     let look = Right::NamespacePolicy(PolicyName::ResourceGroup, Access::Read);

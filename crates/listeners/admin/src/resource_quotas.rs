@@ -1,4 +1,4 @@
-//! Resource quotas: the default one, and those of bundles.
+//! Resource quotas: the default quota and the quotas of individual bundles.
 
 use authorization::Right::SuperUser;
 use axum::extract::State;
@@ -31,7 +31,7 @@ async fn remove(State(admin): State<Admin>, found: Found) -> Answer {
     reply::done()
 }
 
-/// `None`: the path names none.
+/// The bundle in the path, or `None` if the request is about the default quota.
 async fn bundle(admin: &Admin, found: &Found) -> Result<Option<Bundle>, Refusal> {
     let Some(range) = found.param("bundle") else { return Ok(None) };
     Ok(Some(admin.broker.bundle(&found.namespace()?, range).await?))

@@ -1,4 +1,5 @@
-//! Routes, each with the right that it takes. There is no other way to make one, so none is without.
+//! Route declaration and authorization. A route can only be declared together with the permission that it requires, so
+//! no route lacks one.
 
 use std::sync::Arc;
 
@@ -17,23 +18,24 @@ use crate::Admin;
 use crate::path::Found;
 use crate::reply::Refusal;
 
-/// A method of a path, what it takes, and who answers.
+/// One route: a method and path, the permission that it requires, and its handler.
 #[derive(Clone)]
 pub(crate) struct Declared {
-    /// `*`: all of them.
+    /// The HTTP method, or `*` for all methods.
     pub method: &'static str,
     pub path: String,
     pub right: Right,
-    /// Of the topic that the path names.
+    /// The domain of the topic in the path.
     domain: Option<Domain>,
     handler: Erased,
 }
 
-/// Everything that is served below some path. A plain list: routers that are nested copy all their routes for each level, at each start.
+/// The routes below some path. This is a flat list, because nested axum routers copy all of their routes for each level
+/// at every startup.
 #[derive(Default)]
 pub(crate) struct Routes(Vec<Declared>);
 
-/// What is served at one path.
+/// The methods of one path, each with its permission and handler.
 #[derive(Default)]
 pub(crate) struct Endpoint(Vec<(&'static str, Right, Erased)>);
 
@@ -65,7 +67,7 @@ macro_rules! methods {
 
 methods! { get "GET" post "POST" put "PUT" delete "DELETE" }
 
-/// Whatever the method.
+/// An endpoint that handles every HTTP method.
 pub(crate) fn any<T: 'static>(right: Right, handler: impl Handler<T, Admin>) -> Endpoint {
     Endpoint(vec![("*", right, erased(handler))])
 }
@@ -94,7 +96,7 @@ impl Routes {
         self.merge(other)
     }
 
-    /// The topics of these paths are of that domain.
+    /// Sets the domain of the topics in these routes' paths.
     pub(crate) fn of(mut self, domain: Domain) -> Routes {
         self.0.iter_mut().for_each(|one| one.domain = Some(domain));
         self
@@ -113,14 +115,15 @@ impl Routes {
     }
 }
 
-/// One type for all handlers, so that the guard and the router's machinery are compiled once and not for each of hundreds.
+/// A type-erased handler, so that the authorization wrapper and the routing code are compiled once instead of for each
+/// of hundreds of handlers.
 type Erased = Arc<dyn Fn(Request, Admin) -> BoxFuture<'static, Response> + Send + Sync>;
 
 fn erased<T: 'static>(handler: impl Handler<T, Admin>) -> Erased {
     Arc::new(move |request, admin| Box::pin(handler.clone().call(request, admin)))
 }
 
-/// The same for those who have the right. Nothing of the request is looked at before, but for the names in its path.
+/// Wraps a handler in the permission check. Before that check, only the names in the request's path are parsed.
 fn guarded(
     right: Right,
     domain: Option<Domain>,
@@ -145,7 +148,7 @@ fn guarded(
 }
 
 async fn check(admin: &Admin, right: Right, parts: &mut Parts) -> Result<(), Refusal> {
-    // A door that has not said who asks lets nobody in.
+    // A request without a `Caller` has no role and is refused.
     let caller = parts.extensions.get::<Caller>().cloned().unwrap_or_default();
     let found = Found::read(parts, admin).await?;
     let (topic, namespace, tenant, subscription);
@@ -175,7 +178,8 @@ async fn check(admin: &Admin, right: Right, parts: &mut Parts) -> Result<(), Ref
     require(admin, &caller, right, object).await
 }
 
-/// For handlers, too, that reach more than their path names, such as each subscription of a topic.
+/// Checks that the caller has the permission on `object`. Handlers also call this when they reach objects that their
+/// path does not name, such as each subscription of a topic.
 pub(crate) async fn require(admin: &Admin, caller: &Caller, right: Right, object: Object<'_>) -> Result<(), Refusal> {
     match admin.broker.may(caller, right, object).await {
         Ok(()) => Ok(()),
@@ -187,7 +191,7 @@ pub(crate) async fn require(admin: &Admin, caller: &Caller, right: Right, object
     }
 }
 
-/// The original's codes and words, which its clients show.
+/// Builds the response to a denied request, with Pulsar's status codes and messages, which its clients display.
 fn refusal(admin: &Admin, caller: &Caller, right: Right, object: Object<'_>, denied: &Denied) -> Refusal {
     let status = match right {
         Right::Namespace(_) | Right::NamespacePolicy(..) | Right::TopicPolicy(..) => StatusCode::FORBIDDEN,
@@ -205,7 +209,7 @@ fn refusal(admin: &Admin, caller: &Caller, right: Right, object: Object<'_>, den
     );
     match denied {
         Denied::NoRole => return Refusal::new(status, "Need to authenticate to perform the request"),
-        // Who asks for tenants themselves does not hear which there are.
+        // A request about a tenant itself must not reveal which tenants exist.
         Denied::NoTenant if !about_tenants => return Refusal::not_found("Tenant does not exist"),
         Denied::NoTenant | Denied::NoRight { .. } | Denied::Prefix { .. } => {}
     }

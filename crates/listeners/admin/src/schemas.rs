@@ -1,4 +1,4 @@
-//! Schemas of topics.
+//! `/admin/v2/schemas`: the schemas of topics.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::reply::{self, Answer, ForceQuery, Refusal};
 use crate::request::{Asked, Body};
 use crate::rights::{Routes, get, post};
 
-/// What is served below `/admin/v2/schemas`.
+/// Routes below `/admin/v2/schemas`.
 pub(crate) fn routes() -> Routes {
     let topic = "/{tenant}/{namespace}/{topic}";
     let look = Right::Topic(TopicOperation::GetMetadata);
@@ -54,10 +54,11 @@ fn schema_of(body: Body) -> Result<Schema, Refusal> {
     Ok(Schema { kind, data, properties: properties.unwrap_or_default() })
 }
 
-/// `{"key":…,"value":…}`, each a schema as JSON, or empty for a type that needs none.
+/// Parses a key-value schema of the form `{"key":…,"value":…}`. Each part is a schema as JSON, or empty for a type that
+/// needs no definition.
 fn pair_of(text: &str) -> Result<Bytes, Refusal> {
     let wrong = |why: String| Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, why);
-    let pair: Value = serde_json::from_str(text).map_err(|error| wrong(format!("not a key and a value: {error}")))?;
+    let pair: Value = serde_json::from_str(text).map_err(|error| wrong(format!("invalid key-value schema: {error}")))?;
     let part = |name: &str| match pair.get(name) {
         None | Some(Value::Null) => String::new(),
         Some(Value::String(text)) => text.clone(),

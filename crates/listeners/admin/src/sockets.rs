@@ -1,7 +1,7 @@
-//! The paths of WebSockets, each with the right that it takes; what goes over them is the room `websocket`'s.
+//! The WebSocket routes and their authorization. The `websocket` crate implements the sessions.
 //!
-//! Sessions reach their topics with the broker's own credentials. So every topic that one may touch is looked at here, before it begins and
-//! whenever rights change.
+//! Sessions access their topics with the broker's own credentials. So this module authorizes every topic that a session
+//! may use, before the session starts and whenever permissions change.
 
 use std::future::pending;
 use std::time::{Duration, SystemTime};
@@ -24,7 +24,7 @@ use crate::rights::{Routes, get};
 const PRODUCE: Right = Right::Topic(TopicOperation::Produce);
 const CONSUME: Right = Right::Topic(TopicOperation::Consume);
 
-/// Changes of rights come in bunches, and are looked at together.
+/// Delay before permissions are rechecked. Changes come in bursts, and one recheck covers the whole burst.
 const GATHER: Duration = Duration::from_secs(1);
 
 pub(crate) fn routes() -> Routes {
@@ -32,11 +32,12 @@ pub(crate) fn routes() -> Routes {
         .route("/v2/producer/{domain}/{tenant}/{namespace}/{topic}", get(PRODUCE, produce))
         .route("/v2/reader/{domain}/{tenant}/{namespace}/{topic}", get(CONSUME, read))
         .route("/v2/consumer/{domain}/{tenant}/{namespace}/{topic}/{subscription}", get(CONSUME, consume))
-        // Its topics stand behind the question mark.
+        // The topics are in the query string, so the handler authorizes them.
         .route("/v3/consumer/{subscription}", get(Right::Open, consume_several))
 }
 
-/// Below `/admin/v2/proxy-stats`: the sessions of this broker, wherever their topics are.
+/// Routes below `/admin/v2/proxy-stats`. They report the sessions on this broker, regardless of which broker owns their
+/// topics.
 pub(crate) fn stats_routes() -> Routes {
     Routes::new().route("/metrics", get(Right::SuperUser, metrics)).route("/stats", get(Right::SuperUser, stats)).route(
         "/{domain}/{tenant}/{namespace}/{topic}/stats",
@@ -92,11 +93,11 @@ async fn subscribe(asking: Asking, topics: Vec<String>) -> Result<Response, Refu
     asking.admit(needs).await?.consume(topics, &subscription).await
 }
 
-/// Somebody who wants a session.
+/// A request to open a WebSocket session, before authorization.
 struct Asking {
     admin: Admin,
     caller: Caller,
-    /// When his credentials end.
+    /// When the caller's credentials expire.
     expires: Option<SystemTime>,
     found: Found,
     parameters: Parameters,
@@ -133,7 +134,7 @@ impl Asking {
     async fn admit(self, needs: Vec<Need>) -> Result<Visit, Refused> {
         let Self { admin, caller, expires, parameters, upgrade, .. } = self;
         let (sockets, broker) = (admin.sockets.clone().ok_or_else(Refused::off)?, admin.broker.clone());
-        // First, so that no change is missed.
+        // Subscribe to changes before the check, so that no change is missed.
         let changes = broker.changes_of_rights();
         check(&broker, &caller, &needs).await.map_err(|why| match why {
             NotLetIn::Denied(_) => Refused::not_authorized(),
@@ -141,7 +142,7 @@ impl Asking {
         })?;
         let from = caller.address();
         let dismissal = Box::pin(async move {
-            // Either is reason enough.
+            // Either event ends the session.
             tokio::select! {
                 () = loss_of_rights(&broker, &caller, &needs, changes) => "Not authorized",
                 () = time_of(expires) => "Credentials have expired",
@@ -171,7 +172,7 @@ async fn loss_of_rights(broker: &Broker, caller: &Caller, needs: &[Need], mut ch
     pending().await
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
 async fn time_of(end: Option<SystemTime>) {
     match end {
         Some(end) => tokio::time::sleep(end.duration_since(SystemTime::now()).unwrap_or_default()).await,

@@ -1,8 +1,9 @@
-//! Header names as the original spells them.
+//! Writes a header name with the letter case that Pulsar uses.
 //!
-//! HTTP does not care, and our server writes them in lower case. The original's Java tools look for one of them letter by
-//! letter (`pulsar-admin topics peek-messages` shows no properties otherwise). The server keeps spellings only for names that
-//! it has read itself, in a form that nobody else can make; so it reads them once, from a request of our own.
+//! Header names are case-insensitive in HTTP, and hyper writes them in lower case. But Pulsar's Java tools match
+//! `X-Pulsar-PROPERTY` case-sensitively, and without it `pulsar-admin topics peek-messages` shows no properties. hyper
+//! preserves the case only of names that it has parsed itself, in an extension type that other crates cannot construct.
+//! So this module has hyper parse one in-memory request, once, and reuses that extension.
 
 use std::convert::Infallible;
 
@@ -18,12 +19,12 @@ const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: -\r\nX-Pulsar-PROPERTY: -\r\nco
 
 static SPELLING: OnceCell<Extensions> = OnceCell::const_new();
 
-/// Has the response's headers written as the original's tools want them.
+/// Makes the response's header names use the letter case that Pulsar's tools expect.
 pub(crate) async fn spell(response: &mut Response) {
     response.extensions_mut().extend(SPELLING.get_or_init(read).await.clone());
 }
 
-/// Nothing if it cannot be had: the names are right all the same.
+/// Obtains hyper's header case extension. It is empty on failure, which leaves the names valid but in lower case.
 async fn read() -> Extensions {
     let (mut client, server) = tokio::io::duplex(1024);
     let (found, mut read) = mpsc::unbounded_channel();
@@ -34,7 +35,7 @@ async fn read() -> Extensions {
     if client.write_all(REQUEST).await.is_ok() {
         let mut http = http1::Builder::new();
         http.preserve_header_case(true);
-        // Over when the request has been read and answered, or with an error.
+        // This returns when the request has been read and answered, or on an error.
         let _ = http.serve_connection(TokioIo::new(server), service).await;
     }
     read.try_recv().unwrap_or_default()

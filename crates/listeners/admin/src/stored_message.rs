@@ -1,4 +1,4 @@
-//! A stored message as an answer: its payload as the body, its metadata in headers.
+//! Builds the response for a stored message, with its payload as the body and its metadata in headers.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use prost::Message as _;
 use crate::reply::{Answer, Refusal};
 use crate::spelling;
 
-/// 404 with `missing` if there is none.
+/// Responds with the message, or with 404 and the reason `missing` if there is none.
 pub(crate) async fn answer(message: Option<StoredMessage>, missing: &str) -> Answer {
     let Some(message) = message else { return Err(Refusal::new(StatusCode::NOT_FOUND, missing)) };
     let headers = headers(&message);
@@ -83,7 +83,8 @@ fn headers(message: &StoredMessage) -> HeaderMap {
 struct Headers(HeaderMap);
 
 impl Headers {
-    /// `name` behind `x-pulsar-`. What no header can hold (a line break in a key) is left out.
+    /// Adds the header `x-pulsar-{name}`. A value that is not valid in a header, such as a key with a line break, is
+    /// omitted.
     fn add(&mut self, name: &'static str, value: impl ToString) {
         let name = HeaderName::from_bytes(format!("x-pulsar-{name}").as_bytes());
         if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value.to_string().as_bytes())) {
@@ -98,7 +99,7 @@ impl Headers {
     }
 }
 
-/// JSON that survives in a header: what is not ASCII is escaped.
+/// Serializes the map as JSON that is safe in a header, by escaping all non-ASCII characters.
 fn ascii_json(map: &BTreeMap<&str, &str>) -> String {
     let text = serde_json::json!(map).to_string();
     let mut out = String::with_capacity(text.len());

@@ -1,4 +1,4 @@
-//! Subscriptions of topics, where they stand, and the messages they stand at.
+//! Endpoints for subscriptions, their cursor positions, and access to individual messages.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -56,13 +56,13 @@ pub(crate) fn routes() -> Routes {
         )
         .route(&of_topic("backlog"), get(Right::Topic(Do::GetBacklogSize), backlog))
         .route(&of_topic("trim"), post(Right::Topic(Do::TrimTopic), trim))
-        // The original asks for a lookup first, and then for this.
+        // Pulsar requires the lookup permission first, and then this one.
         .route(&of_topic("truncate"), delete(Right::TenantAdmin, truncate))
         .route(&of_topic("terminate"), post(Right::Topic(Do::Terminate), terminate))
         .route(&of_topic("terminate/partitions"), post(Right::Topic(Do::Terminate), terminate_partitions))
 }
 
-/// What a path ends in.
+/// The number at the end of a path.
 #[derive(Deserialize)]
 struct Number<T> {
     number: T,
@@ -74,7 +74,7 @@ struct EntryPath {
     entry: i64,
 }
 
-/// The original's `ResetCursorData`, and a plain message id.
+/// A request body that is either Pulsar's `ResetCursorData` or a plain message id.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct MessageIdBody {
@@ -128,7 +128,7 @@ async fn create(State(admin): State<Admin>, Subscription { topic, name }: Subscr
         None => SubscriptionStart { position: Position::LATEST, properties: BTreeMap::new() },
     };
     admin.broker.create_subscription_with(&topic, &name, start).await.map_err(|error| {
-        // The original's code for too many subscriptions.
+        // Pulsar responds with 409 when there are too many subscriptions.
         Refusal::from(error).instead_of(StatusCode::METHOD_NOT_ALLOWED, StatusCode::CONFLICT)
     })?;
     reply::done()
@@ -265,7 +265,7 @@ async fn analyze_backlog(
     reply::json(answer)
 }
 
-/// Bytes behind a message; inside a ledger by the average size of its entries.
+/// Responds with the number of bytes after a message. Within a ledger it is estimated from the average entry size.
 async fn backlog_size(State(admin): State<Admin>, ServedTopic(topic): ServedTopic, body: Bytes) -> Answer {
     let id = required(&body)?;
     not_partitioned(&admin, &topic, "calculate backlog size is not allowed for partitioned-topic").await?;
@@ -273,7 +273,7 @@ async fn backlog_size(State(admin): State<Admin>, ServedTopic(topic): ServedTopi
     reply::json(bytes_behind(&stats, Position::new(id.ledger_id, id.entry_id)))
 }
 
-/// Entries and bytes of a ledger. Those of the open one are told apart from the closed ones.
+/// The number of entries and bytes in a ledger. The statistics report the open ledger separately from the closed ones.
 fn held(stats: &TopicInternalStats, ledger: &LedgerStats) -> (u64, u64) {
     let open = stats.ledgers.last().map(|ledger| ledger.ledger_id);
     match Some(ledger.ledger_id) == open && ledger.entries == 0 {
@@ -351,7 +351,7 @@ async fn properties(State(admin): State<Admin>, Subscription { topic, name }: Su
     reply::json(admin.broker.subscription_properties(&topic, &name).await?)
 }
 
-/// For each partition. There are no other clusters to keep a subscription in step with.
+/// Reports for each partition that the subscription is not replicated, because geo-replication is not supported.
 async fn replication(State(admin): State<Admin>, Subscription { topic, name }: Subscription) -> Answer {
     if !topic.is_persistent() {
         return Err(Refusal::new(
@@ -378,7 +378,8 @@ async fn set_replication(admin: State<Admin>, subscription: Subscription, body: 
     }
 }
 
-/// What the original estimates for a topic that is not open. Here it is opened, and the numbers are exact.
+/// Responds with a topic's backlog. Pulsar estimates it for a topic that is not open, while this broker opens the topic
+/// and reports exact numbers.
 async fn backlog(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
     let (stats, internal) = (admin.broker.topic_stats(&topic).await?, admin.broker.topic_internal_stats(&topic).await?);
     let cursors = stats.subscriptions.iter().filter_map(|(name, one)| {
@@ -440,7 +441,7 @@ async fn terminate_partitions(State(admin): State<Admin>, ServedTopic(topic): Se
         return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
     }
     let ends = admin.broker.terminate_partitions(&topic).await?;
-    // The index is told by the place alone.
+    // The position in the list is the partition index.
     let ends = (0u32..).zip(ends).map(|(index, end)| (index.to_string(), message_id(&topic, end, -1)));
     reply::json(ends.collect::<BTreeMap<String, Value>>())
 }

@@ -1,4 +1,4 @@
-//! Tenants.
+//! `/admin/v2/tenants`: creating, reading, updating and deleting tenants.
 
 use authorization::{Right, TenantOperation as Do};
 use axum::extract::{Path, State};
@@ -32,7 +32,7 @@ async fn read(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer 
     }
 }
 
-/// What was sent, if its roles and clusters can be.
+/// Parses the tenant in a request and validates its roles and clusters.
 async fn check(admin: &Admin, body: Body) -> Result<TenantInfo, Refusal> {
     let mut info = body.parse::<TenantInfo>()?.unwrap_or_default();
     info.rest.clear();

@@ -1,4 +1,5 @@
-//! Topics of both domains.
+//! Endpoints for persistent and non-persistent topics: listing, creation, deletion, partitions, properties and
+//! statistics.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use crate::request::{Asked, flag};
 use crate::rights::{Routes, get, post, put};
 use crate::{Admin, policies};
 
-/// What is served below `/admin/v2/persistent` and `/admin/v2/non-persistent`.
+/// Routes below `/admin/v2/persistent` and `/admin/v2/non-persistent`.
 pub(crate) fn routes() -> Routes {
     let (creation, deletion) = (Right::Namespace(Of::CreateTopic), Right::Namespace(Of::DeleteTopic));
     let (list_all, look) = (Right::Namespace(Of::GetTopics), Right::Topic(Do::GetStats));
@@ -63,7 +64,7 @@ pub(crate) fn routes() -> Routes {
 struct ListQuery {
     #[serde(default, deserialize_with = "flag")]
     include_system_topic: Option<bool>,
-    /// `0xlow_0xhigh`; a range that is no bundle holds no topics.
+    /// A bundle range as `0xlow_0xhigh`. A range that is not a bundle matches no topics.
     bundle: Option<String>,
 }
 
@@ -96,7 +97,8 @@ async fn list(
     reply::json(inside)
 }
 
-/// Non-persistent topics have a path of their own for this, where others have the name of a topic.
+/// Lists the non-persistent topics of a bundle. The bundle takes the position in the path where other requests have a
+/// topic name.
 async fn list_bundle(
     admin: State<Admin>,
     Extension(domain): Extension<Domain>,
@@ -123,7 +125,7 @@ async fn create(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) ->
     check_properties(&properties)?;
     check_lone_partition(&admin, &topic).await?;
     admin.broker.create_topic(&topic).await.map_err(|error| {
-        // The original's code for too many topics.
+        // Pulsar responds with 409 when there are too many topics.
         Refusal::from(error).instead_of(StatusCode::TOO_MANY_REQUESTS, StatusCode::CONFLICT)
     })?;
     if topic.is_persistent() {
@@ -132,7 +134,7 @@ async fn create(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) ->
     reply::done()
 }
 
-/// A topic that looks like a partition may only be created as one.
+/// Refuses a topic whose name looks like a partition, unless its partitioned topic has that partition.
 async fn check_lone_partition(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
     let Some(index) = topic.partition_index() else { return Ok(()) };
     let base = topic.partitioned_topic();
@@ -145,7 +147,8 @@ async fn check_lone_partition(admin: &Admin, topic: &TopicName) -> Result<(), Re
     }
 }
 
-/// A topic must not look like what it cannot be: this is how `create-shadow-topic` asks for one.
+/// Refuses the property with which `create-shadow-topic` requests a shadow topic. Accepting it would make an ordinary
+/// topic look like one.
 fn check_properties(properties: &BTreeMap<String, String>) -> Result<(), Refusal> {
     match properties.get(SHADOW_SOURCE) {
         Some(source) => {
@@ -159,7 +162,7 @@ fn set(properties: BTreeMap<String, String>) -> PropertyChanges {
     properties.into_iter().map(|(key, value)| (key, Some(value))).collect()
 }
 
-/// Only what is stored has properties.
+/// Refuses non-persistent topics, which have no properties.
 fn stored(topic: &TopicName) -> Result<(), Refusal> {
     if topic.is_persistent() {
         return Ok(());
@@ -214,12 +217,13 @@ struct PartitionsQuery {
 }
 
 async fn partitions(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<PartitionsQuery>) -> Answer {
-    // Whether there is such a topic at all; it may come into being by being asked for.
+    // Check that the topic exists. This may create it automatically.
     admin.broker.partitions(&topic, query.check_allow_auto_creation.unwrap_or(false)).await?;
     reply::json(admin.broker.partitioned_metadata(&topic).await?.unwrap_or_default())
 }
 
-/// A plain number, or the whole metadata with its own content type.
+/// The body that creates a partitioned topic: a plain partition count, or the full metadata, which has its own content
+/// type.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Partitions {
@@ -242,14 +246,14 @@ async fn create_partitions(State(admin): State<Admin>, Topic(topic): Topic, body
     }
     let created = admin.broker.create_partitioned_topic(&topic, metadata).await;
     created.map_err(|error| {
-        // And its code for too many topics, when they are partitions.
+        // For a partitioned topic, Pulsar responds with 412 when there are too many topics.
         with_code_for_count(error, StatusCode::NOT_ACCEPTABLE)
             .instead_of(StatusCode::TOO_MANY_REQUESTS, StatusCode::PRECONDITION_FAILED)
     })?;
     reply::done()
 }
 
-/// Each endpoint has the original's code for a number of partitions that is not allowed.
+/// Maps an invalid partition count to `status`, because Pulsar's code for it differs between endpoints.
 fn with_code_for_count(error: BrokerError, status: StatusCode) -> Refusal {
     match error.kind {
         BrokerErrorKind::InvalidArgument => Refusal::new(status, error.message),
@@ -301,7 +305,7 @@ struct StatsQuery {
 }
 
 impl StatsQuery {
-    /// A backlog is always precise, so nothing depends on `getPreciseBacklog`.
+    /// The requested level of detail. Backlogs are always precise, so `getPreciseBacklog` is ignored.
     fn detail(&self) -> StatsDetail {
         StatsDetail {
             publishers: !self.exclude_publishers.unwrap_or(false),
@@ -350,7 +354,7 @@ async fn internal_stats(
 }
 
 async fn unload(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
-    // Whether there is such a topic.
+    // Check that the topic exists.
     admin.broker.partitions(&topic, false).await?;
     admin.broker.unload_topic(&topic).await?;
     reply::done()

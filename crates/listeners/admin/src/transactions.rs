@@ -1,4 +1,4 @@
-//! `/admin/v3/transactions`: coordinators, their transactions, and what topics and subscriptions have of them.
+//! `/admin/v3/transactions`: coordinators, their transactions, and the transaction state of topics and subscriptions.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +25,8 @@ use crate::rights::{Routes, get, post};
 
 pub(crate) const ROOT: &str = "/admin/v3/transactions";
 
-/// What coordinators tell is for super-users: it names topics and roles of all tenants. Of one transaction others see
-/// what they have the rights for.
+/// The transaction routes. Coordinator data is restricted to super-users, because it names topics and roles of all
+/// tenants. Other callers see only the parts of a transaction that they have permissions for.
 pub(crate) fn routes() -> Routes {
     use Right::SuperUser;
     let stats = Right::Topic(TopicOperation::GetStats);
@@ -49,7 +49,7 @@ pub(crate) fn routes() -> Routes {
         .route(&format!("/positionStatsInPendingAck/{subscription}/{{ledger}}/{{entry}}"), get(stats, message_state))
 }
 
-/// The door of a broker that has transactions.
+/// Extracts the listener's state if transactions are enabled, and responds with 503 otherwise.
 struct Enabled(Admin);
 
 impl FromRequestParts<Admin> for Enabled {
@@ -110,12 +110,12 @@ impl Query {
     }
 }
 
-/// The last sequence up to which all are over.
+/// The highest sequence number up to which all transactions have ended.
 fn low_watermark(oldest: u64) -> i64 {
     oldest.wrapping_sub(1) as i64
 }
 
-/// What was found here; or, if it lies at another broker, what that one answers at `path`.
+/// Returns the local result. If that is a redirect, requests `path` from the owning broker instead.
 async fn or_there(admin: &Admin, here: Result<Value, BrokerError>, path: &str) -> Result<Value, BrokerError> {
     let Err(BrokerError { elsewhere: Some(there), .. }) = &here else { return here };
     let way = OverHttp { options: admin.settings().between_brokers.clone() };
@@ -248,7 +248,7 @@ async fn describe(admin: &Admin, transaction: &ActiveTransaction) -> Result<Valu
         "txnId": id.to_string(),
         "status": transaction.status.to_string(),
         "openTimestamp": transaction.opened_ms,
-        // A length of time in the original, too.
+        // Despite its name this is a duration, as in Pulsar.
         "timeoutAt": transaction.ttl_ms,
         "producedPartitions": produced,
         "ackedPartitions": acked,
@@ -281,7 +281,7 @@ async fn buffer(Enabled(admin): Enabled, ServedTopic(topic): ServedTopic, Asked(
         "totalAbortedTransactions": stats.counts.aborted,
         "recoverStartTime": stats.recovered_ms.0,
         "recoverEndTime": stats.recovered_ms.1,
-        // Never.
+        // This broker never takes snapshots.
         "lastSnapshotTimestamps": 0,
     });
     query.with_low_watermarks(shown, &stats.over_below)
@@ -289,7 +289,7 @@ async fn buffer(Enabled(admin): Enabled, ServedTopic(topic): ServedTopic, Asked(
 
 async fn snapshots(_: Enabled, ServedTopic(topic): ServedTopic) -> Answer {
     Err(Refusal::not_found(format!(
-        "this broker reads no snapshots: the transactions of {topic} are read from its log"
+        "this broker does not use transaction buffer snapshots: it recovers the transactions of {topic} from the topic's log"
     )))
 }
 

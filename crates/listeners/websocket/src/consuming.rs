@@ -1,7 +1,8 @@
-//! A session that receives: a consumer with a subscription, or a reader.
+//! A session that receives messages: a consumer with a subscription, or a reader.
 //!
-//! It hands out so many messages as may be without an acknowledgement, and further ones as these come. With `pullMode`, or for readers,
-//! permits and answers count instead.
+//! It delivers messages up to a limit of unacknowledged ones, and one more for each acknowledgement. With `pullMode`,
+//! the client's permits control delivery instead. A reader stores no acknowledgements, but its responses also free
+//! capacity.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -22,21 +23,21 @@ use crate::parameters::{BadParameter, Parameters};
 use crate::session::{Over, Session, now};
 use crate::stats::Passed;
 
-/// The most messages that a session may have without an answer.
+/// Maximum number of delivered messages that a session may have without a response.
 const MAX_PENDING: u32 = 1000;
 
-/// Messages that wait until they are given back; beyond it, no more are handed out.
+/// Maximum number of messages tracked until their acknowledgement or redelivery. At this limit delivery pauses.
 const MAX_HELD: usize = 10_000;
 
-/// Java's clients allow no shorter one.
+/// Minimum acknowledgement timeout. The Java client has the same minimum.
 const SHORTEST_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Consuming {
     source: Source,
     client: Client,
-    /// What was handed out, by the text of its id.
+    /// The delivered messages that are not acknowledged, keyed by their Base64 id.
     held: HashMap<String, Held>,
-    /// So many more may be handed out.
+    /// Number of further messages that may be delivered.
     room: i64,
     is_pulled: bool,
     ack_timeout: Option<Duration>,
@@ -51,19 +52,20 @@ enum Source {
 
 struct Held {
     id: MessageId,
-    /// When it is given back to the subscription.
+    /// When the message is returned to the subscription for redelivery.
     back_at: Option<Instant>,
-    /// The session has said what it thinks of it: it takes no room any more.
+    /// Whether the client has negatively acknowledged the message, so that it no longer uses a permit.
     is_answered: bool,
-    /// It was given back so often that it goes to the dead letters next.
+    /// The message itself, if it has reached the redelivery limit and goes to the dead letter topic on its next
+    /// failure.
     last_try: Option<Message>,
 }
 
-/// Where messages go that nobody can handle.
+/// The dead letter policy of a session.
 struct DeadLetters {
     topic: String,
     after: u32,
-    /// Opened with the first one.
+    /// The producer for the dead letter topic, which is opened on first use.
     producer: Option<Producer>,
 }
 
@@ -77,7 +79,8 @@ pub(crate) async fn subscribe(
     if ack_timeout.is_some_and(|timeout| timeout < SHORTEST_ACK_TIMEOUT) {
         return Err(BadParameter::Value { name: "ackTimeoutMillis", value: "below 1000".to_owned() }.into());
     }
-    // A consumer without keys hands encrypted messages to nobody; that is what FAIL and no value ask for.
+    // This consumer has no decryption keys and never delivers encrypted messages. That matches FAIL, the default, which
+    // is the only accepted value.
     parameters.choice("cryptoFailureAction", &[("FAIL", ())])?;
     let types = [
         ("Exclusive", SubscriptionType::Exclusive),
@@ -97,7 +100,7 @@ pub(crate) async fn subscribe(
         priority: parameters.number("priorityLevel")?.unwrap_or(0),
         receiver_queue: queue,
         batch_index_ack: true,
-        // The session itself waits before it gives anything back.
+        // The session applies the redelivery delay itself.
         redelivery_delay: Duration::ZERO,
         ..Default::default()
     };
@@ -116,7 +119,7 @@ pub(crate) async fn subscribe(
     })
 }
 
-/// Where a consumer with these parameters puts what nobody can handle.
+/// The dead letter topic of a consumer with these parameters, or `None` if it has no dead letter policy.
 pub fn dead_letter_topic(
     topics: &[String],
     subscription: &str,
@@ -133,7 +136,7 @@ fn dead_letters(
     let after: Option<u32> = parameters.number("maxRedeliverCount")?;
     let topic = parameters.text("deadLetterTopic").map(str::to_owned);
     let Some(after) = after else {
-        // Without a number nothing ever goes there.
+        // Without a redelivery limit, no message would ever reach the dead letter topic.
         return match topic {
             Some(value) => Err(BadParameter::Value {
                 name: "deadLetterTopic",
@@ -181,7 +184,7 @@ pub(crate) async fn run(mut consuming: Consuming, mut session: Session) {
     let Over = consuming.serve(&mut session).await;
     session.end().await;
     match consuming.source {
-        // What was handed out and not acknowledged comes again.
+        // Closing the consumer makes the broker redeliver its unacknowledged messages.
         Source::Subscription(consumer) => consumer.close().await,
         Source::Reader(reader) => reader.close().await,
     }
@@ -224,7 +227,7 @@ impl Consuming {
         let message = match message {
             Ok(message) => message,
             Err(error @ ReceiveError::Unreadable { .. }) => {
-                warn!(%error, "a message is left out");
+                warn!(%error, "skipping a message that cannot be read");
                 return Ok(());
             }
             Err(error) => {
@@ -272,7 +275,7 @@ impl Consuming {
             }
             Command::GiveBack(id) => {
                 let back_at = Some(now() + self.redelivery_delay);
-                // The next one need not wait until it has gone back.
+                // Free the permit now, so that the next message does not wait for the redelivery delay.
                 self.answered();
                 if let Some(held) = self.held.get_mut(&id) {
                     (held.back_at, held.is_answered) = (back_at, true);
@@ -298,13 +301,13 @@ impl Consuming {
         }
     }
 
-    /// The id of a message that an earlier session was given.
+    /// Parses the id of a message that was delivered to an earlier session.
     fn of_earlier_session(&self, id: &str) -> Option<MessageId> {
         let Source::Subscription(consumer) = &self.source else { return None };
         consumer.message_id(&STANDARD.decode(id).ok()?)
     }
 
-    /// What is due goes back to the subscription, or to the dead letters.
+    /// Redelivers the messages that are due, or moves them to the dead letter topic.
     async fn give_back(&mut self) {
         let time = now();
         let due: Vec<String> = self
@@ -323,7 +326,7 @@ impl Consuming {
                 (Some(message), Some(letters)) => letters.take(&self.client, message).await,
                 _ => false,
             };
-            // If the consumer has ended, its next message says so.
+            // If the consumer has closed, the next receive reports that.
             let _ = match is_buried {
                 true => consumer.acknowledge(held.id),
                 false => consumer.negative_acknowledge(held.id),
@@ -337,27 +340,28 @@ fn ended(acknowledged: Result<(), AckError>) -> Result<(), Over> {
 }
 
 impl DeadLetters {
-    /// Whether it is stored there; else it goes on as before.
+    /// Publishes a message to the dead letter topic and returns whether it was stored. If not, the caller redelivers it
+    /// as usual.
     async fn take(&mut self, client: &Client, message: Message) -> bool {
         let producer = match &mut self.producer {
             Some(producer) => producer,
             slot @ None => match client.producer(&self.topic, ProducerOptions::default()).await {
                 Ok(producer) => slot.insert(producer),
                 Err(error) => {
-                    warn!(topic = self.topic, %error, "cannot open the topic for dead letters");
+                    warn!(topic = self.topic, %error, "cannot open a producer on the dead letter topic");
                     return false;
                 }
             },
         };
         let mut properties = message.properties.clone();
-        // What Java's clients add.
+        // The Java client adds the same properties.
         properties.push(("REAL_TOPIC".to_owned(), message.topic().to_owned()));
         properties.push(("ORIGIN_MESSAGE_ID".to_owned(), message.id().to_string()));
         let letter = OutgoingMessage { payload: message.payload, key: message.key, properties, ..Default::default() };
         match producer.send(letter).await {
             Ok(_) => true,
             Err(error) => {
-                warn!(topic = self.topic, %error, "cannot store a dead letter");
+                warn!(topic = self.topic, %error, "cannot publish a message to the dead letter topic");
                 false
             }
         }

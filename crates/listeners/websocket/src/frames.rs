@@ -1,4 +1,4 @@
-//! The texts that go over a socket, as the original reads and writes them.
+//! The JSON frames of the WebSocket API, in Pulsar's format.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use client::OutgoingMessage;
 use serde::{Deserialize, Serialize};
 
-/// The original's numbers for what went wrong.
+/// Pulsar's error codes for a failed publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     Json = 3,
@@ -17,7 +17,7 @@ pub(crate) enum Fault {
     Other = 8,
 }
 
-/// A message to be sent. Only the payload has to be there.
+/// A publish request. Only the payload is required.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct ProducerMessage {
@@ -33,15 +33,15 @@ struct ProducerMessage {
     encryption_param: Option<String>,
 }
 
-/// The name that no cluster has: the message stays where it is.
+/// A reserved cluster name that disables replication of a message.
 const NOWHERE: &str = "__local__";
 
-/// What a producer's text stands for, and its context. `now_ms`: for relative times.
+/// Parses a producer's frame into the message and its context. `now_ms` is the base for relative delivery times.
 pub(crate) fn message(text: &str, now_ms: u64) -> Result<(OutgoingMessage, Option<String>), Answer> {
     let request: ProducerMessage =
         serde_json::from_str(text).map_err(|error| Answer::failed(Fault::Json, error.to_string(), None))?;
     let refuse = |why: String| Answer::failed(Fault::Payload, why, request.context.clone());
-    let payload = request.payload.as_deref().ok_or_else(|| refuse("there is no payload".to_owned()))?;
+    let payload = request.payload.as_deref().ok_or_else(|| refuse("the message has no payload".to_owned()))?;
     let payload = STANDARD.decode(payload);
     let payload = payload.map_err(|error| refuse(format!("Invalid Base64 message-payload error={error}")))?;
     if request.encryption_param.is_some() {
@@ -68,7 +68,7 @@ pub(crate) fn message(text: &str, now_ms: u64) -> Result<(OutgoingMessage, Optio
     Ok((message, request.context))
 }
 
-/// What a producer is told of each message.
+/// The response that a producer receives for each message.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Answer {
@@ -122,7 +122,7 @@ impl Delivery {
     }
 }
 
-/// What a consumer says.
+/// A command from a consumer or reader.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Acknowledge(String),
@@ -141,7 +141,7 @@ struct ConsumerCommand {
     permit_messages: Option<u32>,
 }
 
-/// `None`: it is none, and the session ends.
+/// Parses a consumer's frame. `None` if it is not a valid command, which closes the session.
 pub(crate) fn command(text: &str) -> Option<Command> {
     let ConsumerCommand { kind, message_id, permit_messages } = serde_json::from_str(text).ok()?;
     Some(match kind.as_deref() {

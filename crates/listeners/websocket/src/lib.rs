@@ -1,8 +1,20 @@
-//! The door for browsers and small devices: producers, consumers and readers over WebSockets, one JSON text for each message.
+//! Pulsar's WebSocket API: producers, consumers and readers for browsers and small devices, with one JSON text frame
+//! per message.
 //!
-//! What lives here: the original's paths, parameters and frames, on top of the Rust client, which finds the broker of each topic.
-//! What it must never know: how a broker works inside. Who may come in is decided before, by whoever serves these routes.
-//! Read first: [`Visit`], then `producing` and `consuming`. Tests: beside the frames; `tests/e2e/test_websocket.py`.
+//! This crate implements Pulsar's query parameters and frames on top of the `client` crate, which finds the broker of
+//! each topic. It must not depend on broker internals. The crate that serves the routes (`admin`) authenticates and
+//! authorizes each session before it starts.
+//!
+//! Read first: [`AuthorizedSession`], then `producing` and `consuming`.
+//!
+//! Unit tests are next to the code in `frames` and `stats`. `tests/e2e/test_websocket.py` tests the binary.
+//!
+//! # Where to make a change
+//!
+//! - To change the JSON frames, start in `frames`.
+//! - To change a query parameter, start in `parameters`, and in `producing` or `consuming`, which read it.
+//! - To change pings, the idle timeout or how a session closes, start in `session`.
+//! - To change a path or its required permission, start in the `websockets` module of the `admin` crate.
 
 mod consuming;
 mod frames;
@@ -33,44 +45,44 @@ use crate::session::Session;
 pub use crate::stats::TopicSessions;
 use crate::stats::{Sessions, Subscribed, Visitor};
 
-/// The settings of this room. The names of the published keys are in each field's documentation.
+/// Settings of the WebSocket service. Each field names its configuration key.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// `webSocketMaxTextFrameSize`: bytes.
+    /// Maximum size of a text frame, in bytes (`webSocketMaxTextFrameSize`).
     pub max_frame_bytes: usize,
-    /// `webSocketSessionIdleTimeoutMillis`: without a frame in either direction for so long, a session ends.
+    /// A session is closed after this long without a frame in either direction (`webSocketSessionIdleTimeoutMillis`).
     pub idle_timeout: Duration,
-    /// `webSocketPingDurationSeconds`; `None`: no pings.
+    /// Interval between pings, or `None` for no pings (`webSocketPingDurationSeconds`).
     pub ping_every: Option<Duration>,
 }
 
-/// What the sessions stand on.
+/// The WebSocket service: the state that all sessions share. It is cheap to clone.
 #[derive(Clone)]
 pub struct WebSockets {
     client: Client,
     settings: Settings,
-    /// Says when the sessions have to end; each has a receiver.
+    /// Signals shutdown. Each session holds a receiver.
     stop: Arc<watch::Sender<bool>>,
     sessions: Arc<Sessions>,
 }
 
 impl WebSockets {
-    /// `client`: for all sessions together.
+    /// Creates the service. All sessions share `client`.
     pub fn new(client: Client, settings: Settings) -> Self {
         Self { client, settings, stop: Arc::new(watch::Sender::new(false)), sessions: Arc::default() }
     }
 
-    /// The sessions that are open, by topic.
+    /// The open sessions, by topic.
     pub fn stats(&self) -> BTreeMap<String, TopicSessions> {
         stats::by_topic(&self.sessions, since_start())
     }
 
-    /// What has passed through them in the last whole minute: a group for each namespace.
+    /// The traffic of the sessions in the last complete minute, as one metric group per namespace.
     pub fn metrics(&self) -> Vec<serde_json::Value> {
         stats::by_namespace(&self.sessions, since_start())
     }
 
-    /// Ends all sessions, after they have been told what became of their messages.
+    /// Closes all sessions after they have received the outcome of their messages, and then closes the client.
     pub async fn close(&self) {
         self.stop.send_replace(true);
         self.stop.closed().await;
@@ -78,7 +90,7 @@ impl WebSockets {
     }
 }
 
-/// Somebody who was let in.
+/// An authorized request for a session, ready to be upgraded to a producer, consumer or reader.
 pub struct Visit {
     pub sockets: WebSockets,
     pub parameters: Parameters,
@@ -87,17 +99,19 @@ pub struct Visit {
     pub from: Option<SocketAddr>,
 }
 
-/// Ends when he may not stay any longer, with the reason that he is told.
+/// Resolves when the caller may no longer keep the session, with the reason for the close frame.
 pub type Dismissal = Pin<Box<dyn Future<Output = &'static str> + Send>>;
 
 impl Visit {
+    /// Opens a producer on `topic` and returns the upgrade response. The session runs after the upgrade.
     pub async fn produce(self, topic: &str) -> Result<Response, Refused> {
         let visitor = self.visitor(topic, None)?;
         let producing = producing::open(&self.sockets.client, topic, &self.parameters).await?;
         Ok(self.accept(visitor, |session| producing::run(producing, session)))
     }
 
-    /// Writes to the [`dead_letter_topic`], too.
+    /// Subscribes to `topics` and returns the upgrade response. The session may also publish to its
+    /// [`dead_letter_topic`].
     pub async fn consume(self, topics: Vec<String>, subscription: &str) -> Result<Response, Refused> {
         self.parameters.without(&["topicsPattern"])?;
         let chosen = |name, default| self.parameters.text(name).unwrap_or(default).to_owned();
@@ -108,6 +122,7 @@ impl Visit {
         Ok(self.accept(visitor, |session| consuming::run(consuming, session)))
     }
 
+    /// Opens a reader on `topic` and returns the upgrade response. The session runs after the upgrade.
     pub async fn read(self, topic: &str) -> Result<Response, Refused> {
         let subscribed = Subscribed { name: None, kind: "Exclusive".to_owned(), mode: "NonDurable".to_owned() };
         let visitor = self.visitor(topic, Some(subscribed))?;
@@ -120,7 +135,7 @@ impl Visit {
         Ok(Visitor { topic, from: self.from, subscription })
     }
 
-    /// `serve`: until either side ends it.
+    /// Accepts the upgrade. `serve` runs the session until either side closes it.
     fn accept<F>(self, visitor: Visitor, serve: impl FnOnce(Session) -> F + Send + 'static) -> Response
     where
         F: Future<Output = ()> + Send + 'static,
@@ -133,28 +148,31 @@ impl Visit {
     }
 }
 
-/// Why there is no session.
+/// The HTTP error response for a session that cannot be opened.
 pub struct Refused(StatusCode, String);
 
 impl Refused {
+    /// A 400 response for an invalid topic name.
     pub fn topic_name() -> Self {
         Self(StatusCode::BAD_REQUEST, "Invalid query params: Invalid topic name format".to_owned())
     }
 
+    /// A 404 response for a broker on which WebSockets are disabled.
     pub fn off() -> Self {
-        Self(StatusCode::NOT_FOUND, "WebSockets are switched off (webSocketServiceEnabled)".to_owned())
+        Self(StatusCode::NOT_FOUND, "WebSockets are disabled (webSocketServiceEnabled)".to_owned())
     }
 
-    /// Something that was asked for cannot be.
+    /// A 400 response for an invalid or unsupported parameter.
     pub fn parameter(error: &dyn std::error::Error) -> Self {
         Self(StatusCode::BAD_REQUEST, format!("Invalid query params: {error}"))
     }
 
+    /// A 403 response for a caller that lacks a required permission.
     pub fn not_authorized() -> Self {
         Self(StatusCode::FORBIDDEN, "Not authorized".to_owned())
     }
 
-    /// Nobody knows whether the caller may.
+    /// A 500 response for a request whose authorization could not be decided.
     pub fn undecided(error: &dyn std::error::Error) -> Self {
         Self(StatusCode::INTERNAL_SERVER_ERROR, format!("Server error: {error}"))
     }

@@ -1,9 +1,9 @@
-//! What a URL asks for after its question mark.
+//! The query parameters of a WebSocket URL.
 
 use std::str::FromStr;
 use std::time::Duration;
 
-/// Why a parameter cannot be served.
+/// Why a query parameter is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadParameter {
     #[error("Invalid {name} {value}")]
@@ -12,7 +12,7 @@ pub(crate) enum BadParameter {
     NotThere { name: &'static str },
 }
 
-/// Names and values, decoded.
+/// The URL-decoded names and values of the query parameters.
 pub struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
@@ -20,7 +20,7 @@ impl Parameters {
         Self(all)
     }
 
-    /// The names in `topics=a,b`.
+    /// The topic names in `topics=a,b`.
     pub fn topics(&self) -> Vec<String> {
         let all = self.0.iter().filter(|(name, _)| name == "topics").flat_map(|(_, topics)| topics.split(','));
         all.filter(|topic| !topic.is_empty()).map(str::to_owned).collect()
@@ -40,19 +40,19 @@ impl Parameters {
         Ok(self.number(name)?.map(Duration::from_millis))
     }
 
-    /// As Java reads them: anything but `true` is false.
+    /// Reads a boolean as Java does: anything other than `true`, in any letter case, is false.
     pub(crate) fn is_set(&self, name: &str) -> bool {
         self.text(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
-    /// One of the values that `choices` name.
+    /// Reads a parameter whose value must be one of the names in `choices`.
     pub(crate) fn choice<T: Copy>(&self, name: &'static str, choices: &[(&str, T)]) -> Result<Option<T>, BadParameter> {
         let Some(value) = self.text(name) else { return Ok(None) };
         let found = choices.iter().find(|(choice, _)| *choice == value);
         found.map(|(_, choice)| Some(*choice)).ok_or_else(|| BadParameter::Value { name, value: value.to_owned() })
     }
 
-    /// Refuses what would be ignored.
+    /// Refuses the listed parameters, which would otherwise be silently ignored.
     pub(crate) fn without(&self, names: &[&'static str]) -> Result<(), BadParameter> {
         match names.iter().find(|name| self.text(name).is_some()) {
             Some(name) => Err(BadParameter::NotThere { name }),

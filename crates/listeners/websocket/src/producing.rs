@@ -1,4 +1,4 @@
-//! A session that sends.
+//! A session that publishes messages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::stats::Passed;
 pub(crate) struct Producing {
     producer: Producer,
     receipts: mpsc::UnboundedReceiver<Receipt>,
-    /// Contexts of messages without an answer, by their tags. Bounded by what the producer takes without receipts.
+    /// The messages that await a receipt, with their tags and contexts. The producer's limit on pending messages bounds
+    /// this queue.
     waiting: VecDeque<Waiting>,
     next_tag: u64,
     is_batching: bool,
@@ -27,14 +28,14 @@ pub(crate) struct Producing {
 struct Waiting {
     tag: u64,
     context: Option<String>,
-    /// One of a batch, even if there are no others in it.
+    /// Whether the message is sent in a batch, even if it is the only message in it.
     is_batched: bool,
 }
 
 pub(crate) async fn open(client: &Client, topic: &str, parameters: &Parameters) -> Result<Producing, Refused> {
     let (told, receipts) = mpsc::unbounded_channel();
     let on_receipt = Arc::new(move |receipt: &Receipt| {
-        // Whoever has gone needs no answers.
+        // A session that has ended needs no receipts.
         let _ = told.send(receipt.clone());
     });
     let options = ProducerOptions { on_receipt: Some(on_receipt), ..options(parameters)? };
@@ -58,7 +59,7 @@ fn options(parameters: &Parameters) -> Result<ProducerOptions, BadParameter> {
     let routing = [
         ("SinglePartition", Routing::Single),
         ("RoundRobinPartition", Routing::RoundRobin),
-        // There is nobody who could choose.
+        // A WebSocket client cannot supply a custom router.
         ("CustomPartition", Routing::Single),
     ];
     let defaults = ProducerOptions::default();
@@ -80,7 +81,7 @@ fn options(parameters: &Parameters) -> Result<ProducerOptions, BadParameter> {
             .unwrap_or(defaults.max_pending_messages)
             .clamp(1, 1000),
         max_pending_bytes: 16 << 20,
-        // As in Java, 0 is for ever.
+        // As in the Java client, 0 disables the timeout.
         send_timeout: match parameters.millis("sendTimeoutMillis")? {
             Some(timeout) => Some(timeout).filter(|timeout| !timeout.is_zero()),
             None => defaults.send_timeout,
@@ -91,7 +92,7 @@ fn options(parameters: &Parameters) -> Result<ProducerOptions, BadParameter> {
 
 pub(crate) async fn run(mut producing: Producing, mut session: Session) {
     let Over = producing.serve(&mut session).await;
-    // What was taken is sent, and who is still there hears of it.
+    // Flush the accepted messages, and report their outcomes if the client is still connected.
     producing.producer.flush().await;
     while let Ok(receipt) = producing.receipts.try_recv() {
         if producing.answer(&receipt, &mut session).await.is_err() {
@@ -131,7 +132,7 @@ impl Producing {
         message.tag = Some(tag);
         let is_batched = self.is_batching && !message.stands_alone();
         self.waiting.push_back(Waiting { tag, context, is_batched });
-        // Waits while too many are on their way: the socket is not read then.
+        // This waits while too many messages are pending, which stops reading from the socket.
         match self.producer.queue(message).await {
             Ok(_) => Ok(()),
             Err(error) => {
@@ -150,14 +151,14 @@ impl Producing {
             Passed::Failed { messages }
         });
         for (index, (tag, _)) in receipt.tags.iter().enumerate() {
-            // One after the other in each partition, so it is near the front.
+            // Receipts arrive in order within each partition, so the entry is near the front.
             let Some(at) = self.waiting.iter().position(|waiting| waiting.tag == *tag) else { continue };
             let Some(Waiting { context, is_batched, .. }) = self.waiting.remove(at) else { continue };
             let answer = match &receipt.outcome {
                 Ok(entry) if is_batched => Answer::stored(&id_in_batch(*entry, index, receipt.messages), context),
                 Ok(entry) => Answer::stored(&entry.to_bytes(0), context),
                 Err(error) => {
-                    debug!(%error, "a message has no receipt");
+                    debug!(%error, "publishing a message failed");
                     failure(error, context)
                 }
             };
@@ -175,7 +176,7 @@ fn failure(error: &SendError, context: Option<String>) -> Answer {
     Answer::failed(Fault::Other, error.to_string(), context)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
 fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

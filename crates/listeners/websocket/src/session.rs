@@ -1,4 +1,4 @@
-//! One socket: texts in and out, pings, and the end of idle ones.
+//! The socket of one session: text frames in both directions, pings, the idle timeout and closing.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::stats::{Passed, SessionTally};
 use crate::{Dismissal, Settings};
 
-/// Once a session has to end, a frame that the other side does not take within it is the last.
+/// Once a session has to end, a write that the peer does not accept within this time is abandoned.
 const LAST_WORDS_WITHIN: Duration = Duration::from_secs(1);
 
-/// Code and reason of a close.
+/// The code and reason of a close frame.
 type Farewell = (u16, &'static str);
 
 const GOING_AWAY: Farewell = (1001, "Going away");
@@ -30,14 +30,14 @@ pub(crate) struct Session {
     tally: SessionTally,
 }
 
-/// What ends a session from this side.
+/// The signals that end a session from the server's side.
 struct Ending {
     stop: watch::Receiver<bool>,
     dismissal: Dismissal,
     reason: Option<Farewell>,
 }
 
-/// The other side has gone, has been silent for too long, or this one stops.
+/// The session has ended: the peer disconnected or was idle for too long, or the server is closing it.
 #[derive(Debug)]
 pub(crate) struct Over;
 
@@ -65,13 +65,13 @@ impl Session {
         self.tally.add(broker_types::since_start(), passed.amounts());
     }
 
-    /// The next text. Nothing is lost when the future is dropped.
+    /// Receives the next text frame. This is cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<Utf8Bytes, Over> {
         loop {
             let idle_until = self.last_frame + self.idle_timeout;
             let wake_at = self.next_ping.map_or(idle_until, |ping| ping.min(idle_until));
             tokio::select! {
-                // Nothing more is taken from who has to go.
+                // Check the end signals first, so that a session that must end accepts no more frames.
                 biased;
                 () = self.ending.comes() => return Err(Over),
                 received = self.socket.recv() => {
@@ -80,7 +80,7 @@ impl Session {
                     match frame {
                         Message::Text(text) => return Ok(text),
                         Message::Close(_) => return Err(Over),
-                        // The library answers pings.
+                        // The WebSocket library answers pings.
                         Message::Ping(_) | Message::Pong(_) | Message::Binary(_) => {}
                     }
                 }
@@ -102,19 +102,19 @@ impl Session {
         Ok(())
     }
 
-    /// After [`Over`]: whoever is still there hears why.
+    /// Sends the close frame with the recorded reason. Call it after [`SessionEnded`].
     pub(crate) async fn end(mut self) {
         let (code, reason) = self.ending.reason.unwrap_or(GOING_AWAY);
         self.close(code, reason).await;
     }
 
-    /// Tells why.
+    /// Sends a close frame with this code and reason.
     pub(crate) async fn close(&mut self, code: u16, reason: &str) {
-        // It may have gone already.
+        // The peer may have disconnected already.
         let _ = self.write(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await;
     }
 
-    /// Who does not read cannot keep his session by that.
+    /// Writes a frame. The write times out, so that a peer cannot keep its session open by not reading.
     async fn write(&mut self, message: Message) -> Result<(), Over> {
         let patience = async {
             let _ = tokio::time::timeout(self.idle_timeout, self.ending.comes()).await;
@@ -122,7 +122,7 @@ impl Session {
             sleep(LAST_WORDS_WITHIN).await;
         };
         tokio::select! {
-            // No timer is set for a frame that goes out at once.
+            // Try the write first, so that no timer is set for a frame that is sent immediately.
             biased;
             sent = self.socket.send(message) => sent.map_err(|_| Over),
             () = patience => Err(Over),
@@ -131,10 +131,10 @@ impl Session {
 }
 
 impl Ending {
-    /// Nothing is lost when the future is dropped.
+    /// Resolves when the session must end, and records the reason. This is cancel-safe.
     async fn comes(&mut self) {
         if self.reason.is_none() {
-            // Either is reason enough. A sender that is gone says to stop, too.
+            // Either signal ends the session. A dropped sender also means shutdown.
             self.reason = Some(tokio::select! {
                 _ = self.stop.wait_for(|stop| *stop) => GOING_AWAY,
                 reason = &mut self.dismissal => (AGAINST_POLICY, reason),

@@ -1,4 +1,4 @@
-//! The sessions that are open, in the shapes of the original's `proxy-stats`.
+//! Statistics of the open sessions, in the format of Pulsar's `proxy-stats`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use rate_limit::{Tallies, Tally};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// What a session counts, in the order of [`Passed::amounts`]. In spite of their names they are counts of a minute.
+/// The metrics of a session, in the order of [`SessionEvent::amounts`]. Despite their names they are counts per minute.
 const METRICS: [&str; 6] = [
     "ns_msg_publish_rate",
     "ns_byte_publish_rate",
@@ -32,16 +32,16 @@ pub struct TopicSessions {
 
 #[derive(Clone)]
 pub(crate) struct Visitor {
-    /// Of several the first.
+    /// The session's topic, or the first one if it has several.
     pub topic: TopicName,
     pub from: Option<SocketAddr>,
-    /// `None`: he produces.
+    /// `None` for a producer.
     pub subscription: Option<Subscribed>,
 }
 
 #[derive(Clone)]
 pub(crate) struct Subscribed {
-    /// `None`: of a reader.
+    /// `None` for a reader.
     pub name: Option<String>,
     pub kind: String,
     pub mode: String,
@@ -70,7 +70,7 @@ pub(crate) fn by_topic(sessions: &Sessions, now: Duration) -> BTreeMap<String, T
     for (visitor, counts) in sessions.read(now) {
         let topic = topics.entry(visitor.topic.to_string()).or_default();
         let [published, _, _, delivered, ..] = counts.total;
-        // As Java writes an address.
+        // Format the address as Java does.
         let from = visitor.from.map(|address| format!("/{address}"));
         match visitor.subscription {
             None => topic.producer_stats.push(json!({ "remoteConnection": from, "numberOfMsgPublished": published })),

@@ -1,4 +1,7 @@
-//! `cargo +nightly fuzz run fuzz` in `crates/listeners/admin`: no form panics. The first line is its content type.
+//! Fuzz target that checks that the multipart form parser never panics. The first line of the input is the content
+//! type.
+//!
+//! Run it with `cargo +nightly fuzz run fuzz` in `crates/listeners/admin`.
 #![no_main]
 
 #[path = "../../src/form.rs"]

@@ -1,4 +1,4 @@
-//! The load of each bundle: the sums over its open topics.
+//! Per-bundle metrics: the sums over the open topics of each bundle.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +20,14 @@ const SERIES: [(&str, Share); 7] = [
     ("pulsar_bundle_msg_throughput_out", |topic| topic.throughput_out),
 ];
 
-/// By bundle, in the order of [`SERIES`].
+/// The sums of each bundle, in the order of [`SERIES`].
 #[derive(Default)]
 pub(super) struct Bundles(BTreeMap<String, [f64; SERIES.len()]>);
 
 impl Bundles {
     pub(super) async fn add(&mut self, broker: &Broker, topic: &TopicMetrics) {
         let Ok(name) = TopicName::parse(&topic.topic) else { return };
-        // Its namespace may have gone meanwhile.
+        // The topic's namespace may have been deleted in the meantime.
         let Ok(range) = broker.bundle_of(&name).await else { return };
         let sums = self.0.entry(format!("{}/{range}", name.namespace_str())).or_default();
         sums.iter_mut().zip(SERIES).for_each(|(sum, (_, share))| *sum += share(topic));

@@ -1,10 +1,10 @@
-//! The table of series that belong to topics, and how each is read.
+//! The table of topic-related metric families, and how the values of each are read.
 
 use std::fmt;
 
 use broker::stats::{ConsumerMetrics, ProducerMetrics, StorageMetrics, SubscriptionMetrics, TopicMetrics};
 
-/// The label that tells types of backlog quotas apart.
+/// The label that distinguishes the types of backlog quota.
 pub(super) const QUOTA_TYPES: [[(&str, &str); 1]; 2] = [[("quota_type", "size")], [("quota_type", "time")]];
 
 #[derive(Clone, Copy, Debug)]
@@ -46,15 +46,15 @@ impl From<bool> for Number {
     }
 }
 
-/// A name, and how its values are read.
+/// A metric name and the function that reads its values.
 pub(super) enum Family {
     Topic(&'static str, fn(&TopicMetrics) -> Number),
-    /// Nothing for a topic that was neither written nor read.
+    /// Has no value for a topic that has been neither written nor read.
     Storage(&'static str, fn(&StorageMetrics) -> Number),
     /// One value for each type of backlog quota: size, then age.
     Quotas(&'static str, fn(&TopicMetrics) -> [u64; 2]),
     Subscription(&'static str, fn(&SubscriptionMetrics) -> Number),
-    /// Of subscriptions and of their consumers under one name.
+    /// Has values for subscriptions and for their consumers under the same name.
     Out(&'static str, fn(&SubscriptionMetrics) -> Number, fn(&ConsumerMetrics) -> Number),
     Consumer(&'static str, fn(&ConsumerMetrics) -> Number),
     Producer(&'static str, fn(&ProducerMetrics) -> Number),
@@ -76,7 +76,7 @@ impl Family {
 
 use Family::{Consumer, Out, Producer, Quotas, Storage, Subscription, Topic};
 
-/// The original calls all of them gauges, also what only grows.
+/// All topic-related metric families. Pulsar declares all of them as gauges, including those that only increase.
 pub(super) const FAMILIES: &[Family] = &[
     Topic("pulsar_subscriptions_count", |topic| topic.subscriptions.into()),
     Topic("pulsar_producers_count", |topic| topic.producers.into()),
@@ -117,7 +117,7 @@ pub(super) const FAMILIES: &[Family] = &[
     Storage("pulsar_entry_size_le_100_kb", |all| all.entry_bytes.counts[6].into()),
     Storage("pulsar_entry_size_le_1_mb", |all| all.entry_bytes.counts[7].into()),
     Storage("pulsar_entry_size_le_overflow", |all| all.entry_bytes.counts[8].into()),
-    // Dashboards ask for this name, which the original does not have.
+    // Dashboards query this name, although Pulsar does not export it.
     Storage("pulsar_entry_size_overflow", |all| all.entry_bytes.counts[8].into()),
     Storage("pulsar_entry_size_sum", |all| all.entry_bytes.sum.into()),
     Storage("pulsar_entry_size_count", |all| all.entry_bytes.count().into()),

@@ -1,4 +1,4 @@
-//! `monitoring-metrics`: the older form, in JSON.
+//! Broker metrics in Pulsar's older JSON format, as shown by `monitoring-metrics`.
 
 use axum::extract::State;
 use broker::stats::{MetricsDetail, StorageMetrics};
@@ -8,11 +8,12 @@ use super::{Sum, Sums};
 use crate::Admin;
 use crate::reply::{self, Answer};
 
-/// Of the ranges in [`StorageMetrics`]: milliseconds and bytes.
+/// Lower bounds of the histogram buckets in [`StorageMetrics`]: milliseconds for latencies and bytes for sizes.
 const LATENCY_BOUNDS: [f64; 10] = [0.0, 0.5, 1.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 1000.0];
 const SIZE_BOUNDS: [f64; 9] = [0.0, 128.0, 512.0, 1024.0, 2048.0, 4096.0, 16_384.0, 102_400.0, 1_048_576.0];
 
-/// One group for the entry cache, one for connections, and two for each namespace: its topics, and their storage.
+/// Responds with one metric group for the entry cache, one for connections, and two per namespace (its topics and their
+/// storage).
 pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
     let mut sums = Sums::default();
     for portion in admin.broker.open_topics().await {
@@ -70,7 +71,7 @@ pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
     reply::json(Value::Array(groups))
 }
 
-/// A second, in the last window.
+/// Adds the write metrics as rates per second over the last window.
 fn add_writes(metrics: &mut Value, storage: &StorageMetrics) {
     let per_second = storage.write_rate / storage.entry_bytes.count().max(1) as f64;
     metrics["brk_ml_AddEntryBytesRate"] = json!(storage.entry_bytes.sum as f64 * per_second);

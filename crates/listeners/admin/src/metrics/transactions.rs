@@ -1,4 +1,4 @@
-//! Series about transactions. There are none of coordinators, topics and subscriptions that have had no transaction.
+//! Transaction metrics. Coordinators, topics and subscriptions that have had no transaction have no series.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::Page;
 
 type Labels = Vec<(&'static str, String)>;
 
-/// By name and labels.
+/// Metric values, keyed by name and then by labels.
 #[derive(Default)]
 pub(super) struct Transactions(BTreeMap<String, BTreeMap<Labels, u64>>);
 
@@ -29,7 +29,7 @@ impl Transactions {
             ("append_log", counters.records),
         ] {
             self.add(&format!("{name}_total"), &labels, count);
-            // As dashboards call it.
+            // Dashboards query this name.
             self.add(&format!("{name}_count"), &labels, count);
         }
         let bounds = TRANSACTION_DURATIONS_MS.iter().map(u64::to_string).chain(["overflow".to_owned()]);
@@ -38,7 +38,7 @@ impl Transactions {
         }
     }
 
-    /// Without `by_topic` there is one sum for each namespace.
+    /// Adds a topic's transaction counts. Without `by_topic` they are summed per namespace.
     pub(super) fn topic(&mut self, topic: &TopicMetrics, by_topic: bool) {
         let labels = || -> Labels {
             let namespace = TopicName::parse(&topic.topic).map(|name| ("namespace", name.namespace_str().to_owned()));

@@ -1,4 +1,4 @@
-//! Backlog quotas of a namespace, and what they and its retention must have to do with each other.
+//! Backlog quotas of a namespace, and the check that they fit within its retention policy.
 
 use authorization::{Access, PolicyName, Right};
 use axum::extract::{Path, State};
@@ -40,7 +40,7 @@ pub(crate) struct QuotaQuery {
 }
 
 impl QuotaQuery {
-    /// As in the stored map.
+    /// The key of this quota type in the stored map.
     pub(crate) fn name(&self) -> &'static str {
         match self.backlog_quota_type {
             QuotaType::DestinationStorage => "destination_storage",
@@ -71,7 +71,7 @@ async fn set(
     let quota = parse(body)?;
     let default = admin.broker.config().default_backlog_quota;
     let set = |policies: &mut Policies| {
-        // Of ages the original looks at the broker's setting here.
+        // For a quota on message age, Pulsar checks the broker's default quota here instead of the new one.
         let checked = if quota_type == QuotaType::DestinationStorage { quota } else { default };
         if policies.retention_policies.as_ref().is_some_and(|retention| !is_within(&checked, retention)) {
             return Err(Refusal::precondition(
@@ -107,7 +107,7 @@ async fn change(
     reply::done()
 }
 
-/// Clients also send the numbers as text.
+/// Parses a backlog quota. Clients may also send the numbers as strings.
 pub(crate) fn parse(body: Body) -> Result<BacklogQuota, Refusal> {
     let Some(mut fields) = body.parse::<Map<String, Value>>()? else {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "The request entity cannot be empty."));
@@ -115,21 +115,21 @@ pub(crate) fn parse(body: Body) -> Result<BacklogQuota, Refusal> {
     for name in ["limit", "limitSize", "limitTime"] {
         if let Some(value) = fields.get_mut(name) {
             let number = whole_number(value).filter(|number| name != "limitTime" || i32::try_from(*number).is_ok());
-            let wrong = || Refusal::malformed(format!("`{value}` is no `{name}`"));
+            let wrong = || Refusal::malformed(format!("`{value}` is not a valid `{name}`"));
             *value = number.ok_or_else(wrong)?.into();
         }
     }
     serde_json::from_value(Value::Object(fields)).map_err(Refusal::malformed)
 }
 
-/// What is retained has to be more than what may pile up.
+/// Whether the backlog quota is smaller than the retention limits, as it must be.
 pub(crate) fn is_within(quota: &BacklogQuota, retention: &RetentionPolicies) -> bool {
     let (minutes, mb) = (retention.retention_time_in_minutes, retention.retention_size_in_mb);
     (mb <= 0 || quota.limit_bytes < mb.saturating_mul(1 << 20))
         && (minutes <= 0 || quota.limit_seconds < minutes.saturating_mul(60))
 }
 
-/// The same from the other side: for policies with a new retention.
+/// Checks that a new retention policy exceeds the namespace's backlog quota.
 pub(super) fn check_retention(policies: &Policies, default: BacklogQuota) -> Result<(), Refusal> {
     let quotas = &policies.backlog_quota_map;
     if *quotas == BacklogQuotas::default() {

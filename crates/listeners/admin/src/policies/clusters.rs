@@ -1,4 +1,5 @@
-//! Where a namespace is replicated to and allowed: nowhere but here, while there is no geo-replication.
+//! The replication clusters and allowed clusters of a namespace. Geo-replication is not supported, so only the local
+//! cluster is accepted.
 
 use authorization::{Access, PolicyName, Right};
 use axum::extract::{Path, State};
@@ -37,7 +38,7 @@ async fn replication(State(admin): State<Admin>, Path((tenant, namespace)): Name
     reply::json(policies.replication_clusters)
 }
 
-/// What was sent, if all of it is the own cluster.
+/// Refuses unknown clusters and any cluster other than the local one.
 async fn own_only(admin: &Admin, clusters: &[String]) -> Result<(), Refusal> {
     let known = admin.broker.clusters().await?;
     for cluster in clusters {

@@ -1,7 +1,8 @@
-//! Policies of namespaces: one endpoint for each, made from one table.
+//! Namespace policies: one endpoint per policy, generated from a table.
 //!
-//! Nothing that no part of this version acts on is accepted: `table` says which policy is in force, `whole` checks the
-//! policies that a new namespace brings along. Reading is always served, with the original's answer for "not set".
+//! `table` defines which values each policy accepts, and `policy_set` validates the policies given for a new namespace.
+//! A policy of an unsupported feature is refused, unless Pulsar also just stores it while that feature is unused.
+//! Reading always succeeds, with Pulsar's response for an unset policy.
 
 mod backlog;
 mod clusters;
@@ -31,7 +32,7 @@ pub(crate) fn routes() -> Routes {
     let mut router = Routes::new().merge(backlog::routes()).merge(clusters::routes()).merge(single::routes());
     for policy in table::POLICIES {
         router = router.route(&format!("/{{tenant}}/{{namespace}}/{}", policy.path), endpoint(policy));
-        // The only one that is removed at another path. Brokers of the original may have set it.
+        // This is the only policy that is removed at a different path. A Pulsar broker may have set it.
         if policy.path == "offloadPolicies" {
             router =
                 router.route("/{tenant}/{namespace}/removeOffloadPolicies", removable(Endpoint::default(), policy));
@@ -63,7 +64,8 @@ pub(crate) async fn of(admin: &Admin, tenant: &str, namespace: &str) -> Result<P
     found.ok_or_else(|| Refusal::not_found("Namespace does not exist"))
 }
 
-/// As JSON, for access by name. The structs of the broker always encode, and what they hold decodes again.
+/// The policies as JSON, for access by field name. The broker's structs always serialize, and the result deserializes
+/// again.
 fn fields(policies: &Policies) -> Result<Map<String, Value>, Refusal> {
     match serde_json::to_value(policies) {
         Ok(Value::Object(fields)) => Ok(fields),

@@ -1,4 +1,4 @@
-//! Policies that the table has no form for: properties, which are set one beside the other.
+//! Namespace properties. They are set and removed individually, so they do not fit the policy table.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ async fn all(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> An
     reply::json(found.filter(Value::is_object).unwrap_or_else(|| Map::new().into()))
 }
 
-/// Those that are not named stay.
+/// Adds or overwrites the given properties and keeps the others.
 async fn add(State(admin): State<Admin>, Path((tenant, namespace)): Names, body: Body) -> Answer {
     let given = body.parse::<BTreeMap<String, String>>()?.unwrap_or_default();
     let given: Map<String, Value> = given.into_iter().map(|(key, value)| (key, value.into())).collect();
@@ -59,7 +59,7 @@ async fn property(
     text(policies.rest.get("properties").and_then(|properties| properties.get(&key)))
 }
 
-/// Changes the properties of a namespace; answers with what `change` does.
+/// Applies `change` to the properties of a namespace and returns its result.
 async fn change<T: Default + Send>(
     admin: &Admin,
     tenant: &str,
@@ -88,7 +88,7 @@ async fn set_property(
     reply::done()
 }
 
-/// Answers with the value that it had.
+/// Removes a property and responds with its previous value.
 async fn remove_property(
     State(admin): State<Admin>,
     Path((tenant, namespace, key)): Path<(String, String, String)>,

@@ -1,4 +1,5 @@
-//! The table of policies: path, place in the stored JSON, what is accepted, what is answered while it is not set.
+//! The table of namespace policies: the path of each, its location in the stored JSON, the accepted values, and the
+//! response while it is unset.
 
 use authorization::{Access, PolicyName, PolicyName as Of, Right};
 use serde_json::{Value, json};
@@ -10,7 +11,7 @@ use crate::reply::Refusal;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     Field(&'static str),
-    /// In a map by cluster name, under the own cluster.
+    /// In a map keyed by cluster name, under the local cluster.
     OfCluster(&'static str),
 }
 
@@ -18,16 +19,16 @@ pub(super) enum Place {
 pub(super) enum Verb {
     Post,
     Put,
-    /// PUT, answered 200 instead of 204.
+    /// PUT, with the status 200 instead of 204.
     PutOk,
 }
 
-/// The answer to GET while the policy is not set.
+/// The response to GET while the policy is unset.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Unset {
     /// 200 with an empty body.
     Nothing,
-    /// 204.
+    /// 204 No Content.
     NoContent,
     Number(i64),
     Flag(bool),
@@ -35,19 +36,19 @@ pub(super) enum Unset {
     EmptyList,
 }
 
-/// From a body (`None`: empty) to what is stored (`None`: not set any more).
+/// Validates a request body (`None` if it is empty) and returns the value to store (`None` to unset the policy).
 type Accept = fn(Option<Value>) -> Result<Option<Value>, Refusal>;
 
 pub(super) struct Policy {
     pub path: &'static str,
-    /// What it takes to see it, and to change it.
+    /// The permissions required to read the policy and to change it.
     pub read: Right,
     pub write: Right,
     pub place: Place,
     pub verb: Verb,
     pub removable: bool,
     pub unset: Unset,
-    /// Why a change of a namespace that is not there is refused.
+    /// The error message for a change to a namespace that does not exist.
     pub missing: &'static str,
     pub accept: Accept,
 }
@@ -55,7 +56,7 @@ pub(super) struct Policy {
 const NO_NAMESPACE: &str = "Namespace does not exist";
 const NO_POLICIES: &str = "Namespace policies does not exist";
 
-/// The commonest form; the table says what is different.
+/// A policy with the most common settings. Table entries override the fields that differ.
 const fn policy(path: &'static str, name: PolicyName, field: &'static str, accept: Accept) -> Policy {
     Policy {
         path,
@@ -164,7 +165,7 @@ pub(super) const POLICIES: &[Policy] = &[
             values::subscription_types,
         )
     },
-    // Nobody has rights to be given or taken while there is no authorization: kept and shown, as in the original then.
+    // While authorization is disabled, this is only stored and shown, as in Pulsar.
     Policy {
         removable: false,
         unset: Unset::Word("None"),
@@ -172,7 +173,7 @@ pub(super) const POLICIES: &[Policy] = &[
             values::one_of(body, &["None", "Prefix"], "None")
         })
     },
-    // Read by the registry of schemas whenever one is brought.
+    // The schema registry reads the following policies whenever a client presents a schema.
     Policy {
         removable: false,
         unset: Unset::Flag(true),
@@ -209,8 +210,8 @@ pub(super) const POLICIES: &[Policy] = &[
         write: Right::SuperUser,
         ..policy("delayedDelivery", Of::DelayedDelivery, "delayed_delivery_policies", values::delayed_delivery)
     },
-    // They say when to move old entries elsewhere, and there is nowhere to move them: kept and shown, as in the original without a
-    // driver for it.
+    // These control when old entries are offloaded. There is no tiered storage, so they are only stored and shown, as
+    // in Pulsar without an offload driver.
     Policy {
         verb: Verb::Put,
         removable: false,
@@ -243,12 +244,12 @@ pub(super) const POLICIES: &[Policy] = &[
         place: Place::OfCluster("clusterSubscribeRate"),
         ..policy("subscribeRate", Of::Rate, "", values::subscribe_rate)
     },
-    // For replicators, of which there are none yet.
+    // This applies to geo-replication, which is not supported yet.
     Policy {
         place: Place::OfCluster("replicatorDispatchRate"),
         ..policy("replicatorDispatchRate", Of::ReplicationRate, "", values::dispatch_rate)
     },
-    // Nothing acts on those below.
+    // The remaining policies have no effect on this broker.
     Policy {
         removable: false,
         ..policy("offloadPolicies", Of::Offload, "offload_policies", |_| Err(Refusal::not_yet(crate::absent::TIERS)))
@@ -259,7 +260,7 @@ pub(super) const POLICIES: &[Policy] = &[
             "dispatcherPauseOnAckStatePersistent",
             Of::DispatcherPause,
             "dispatcherPauseOnAckStatePersistentEnabled",
-            // Our cursors store any number of gaps, so only brokers of the original ever have to pause.
+            // Hulse cursors store any number of acknowledgement gaps, so only Pulsar brokers ever need to pause.
             |_| Ok(Some(Value::Bool(true))),
         )
     },

@@ -1,4 +1,4 @@
-//! What a policy may be set to: from the body of a request to what is stored, with the original's refusals.
+//! Validation of policy values: converts a request body to the stored value, with Pulsar's error messages.
 
 use axum::http::StatusCode;
 use broker::door::{
@@ -15,7 +15,7 @@ use crate::request::whole_number;
 
 type Accepted = Result<Option<Value>, Refusal>;
 
-/// `UNDEFINED` stands for whatever the broker's default is.
+/// The schema compatibility strategies. `UNDEFINED` selects the broker's default.
 pub(crate) const SCHEMA_STRATEGIES: &[&str] = &[
     "UNDEFINED",
     "ALWAYS_INCOMPATIBLE",
@@ -40,14 +40,14 @@ fn stored<T: Serialize>(value: &T) -> Accepted {
     serde_json::to_value(value).map(Some).map_err(Refusal::malformed)
 }
 
-/// A number that has to be given.
+/// Parses a required 32-bit integer.
 fn number(body: Option<Value>) -> Result<i64, Refusal> {
     let Some(value) = body else { return Err(bad("The request entity cannot be empty.")) };
     let number = whole_number(&value).filter(|number| i32::try_from(*number).is_ok());
     number.ok_or_else(|| Refusal::malformed(format!("`{value}` is not a whole number of 32 bits")))
 }
 
-/// 412 with `refusal` for a negative number.
+/// Accepts a non-negative 32-bit integer. A negative one gets 412 with the message `refusal`.
 pub(crate) fn number_from_0(body: Option<Value>, refusal: &str) -> Accepted {
     match number(body)? {
         negative if negative < 0 => Err(Refusal::precondition(refusal)),
@@ -55,14 +55,14 @@ pub(crate) fn number_from_0(body: Option<Value>, refusal: &str) -> Accepted {
     }
 }
 
-/// Any whole number, or none.
+/// Accepts any 64-bit integer. An empty body is refused.
 pub(crate) fn any_number(body: Option<Value>) -> Accepted {
     let Some(value) = body else { return Err(bad("The request entity cannot be empty.")) };
     let number = whole_number(&value).ok_or_else(|| Refusal::malformed(format!("`{value}` is not a whole number")))?;
     Ok(Some(json!(number)))
 }
 
-/// The same for numbers of 64 bits.
+/// Accepts a non-negative 64-bit integer. A negative one gets 412 with the message `refusal`.
 pub(crate) fn bytes_from_0(body: Option<Value>, refusal: &str) -> Accepted {
     let Some(value) = body else { return Err(bad("The request entity cannot be empty.")) };
     match whole_number(&value) {
@@ -72,7 +72,7 @@ pub(crate) fn bytes_from_0(body: Option<Value>, refusal: &str) -> Accepted {
     }
 }
 
-/// What offload policies of topics consist of.
+/// The fields of a topic's offload policies.
 const OFFLOAD_FIELDS: &[&str] = &[
     "fileSystemProfilePath",
     "fileSystemURI",
@@ -106,17 +106,19 @@ const OFFLOAD_FIELDS: &[&str] = &[
     "s3ManagedLedgerOffloadServiceEndpoint",
 ];
 
-/// Kept and shown, as the original does where it has no driver to follow them: nothing is offloaded. Names that nobody knows are ignored.
+/// Accepts offload policies, which are stored and shown but offload nothing, as in Pulsar without an offload driver.
+/// Unknown fields are ignored.
 pub(crate) fn offload_policies(body: Option<Value>) -> Accepted {
     let Some(mut given) = read::<serde_json::Map<String, Value>>(body)? else { return Ok(None) };
     given.retain(|name, value| OFFLOAD_FIELDS.contains(&name.as_str()) && !value.is_null());
     tracing::warn!(
-        "offload policies of a topic are kept, but nothing is moved to tiered storage: that is not supported yet"
+        "the offload policies of a topic are stored but have no effect: tiered storage is not supported yet"
     );
     Ok(Some(Value::Object(given)))
 }
 
-/// An object of numbers and flags: what is left out is as in `defaults`, and names that are not there are ignored.
+/// Accepts a rate object of numbers and flags. Missing fields take their value from `defaults`, and unknown fields are
+/// ignored.
 fn rate(body: Option<Value>, defaults: &Value) -> Accepted {
     let Some(given) = read::<serde_json::Map<String, Value>>(body)? else { return Ok(None) };
     let mut rate = defaults.clone();
@@ -124,7 +126,7 @@ fn rate(body: Option<Value>, defaults: &Value) -> Accepted {
         let Some(given) = given.get(name).filter(|given| !given.is_null()) else { continue };
         *value = match value {
             Value::Bool(_) => flag(Some(given.clone()))?.unwrap_or_default(),
-            // Bytes have 64 bits, all else 32.
+            // Byte rates have 64 bits, and all other numbers have 32.
             _ if name.ends_with("Byte") => any_number(Some(given.clone()))?.unwrap_or_default(),
             _ => json!(number(Some(given.clone()))?),
         };
@@ -160,7 +162,7 @@ pub(crate) fn flag(body: Option<Value>) -> Accepted {
     }
 }
 
-/// One of the `known` names; another name counts as `otherwise`, as in the original.
+/// Accepts one of the `known` names. Any other name is stored as `otherwise`, as in Pulsar.
 pub(crate) fn one_of(body: Option<Value>, known: &[&str], otherwise: &str) -> Accepted {
     match body {
         Some(Value::String(text)) if known.contains(&text.as_str()) => Ok(Some(json!(text))),
@@ -190,7 +192,7 @@ pub(crate) fn check_retention(retention: &RetentionPolicies) -> Result<(), Refus
     if size < -1 {
         return Err(bad("Invalid retention policy: size limit must be >= -1"));
     }
-    // A limit that is zero beside one that is not would keep nothing, which nobody means.
+    // One zero limit with one non-zero limit would retain nothing, which is never the intent.
     if (minutes == 0) != (size == 0) {
         return Err(bad(
             "Invalid retention policy: Setting a single time or size limit to 0 is invalid when one of the limits has a \
@@ -209,7 +211,7 @@ pub(crate) fn persistence(body: Option<Value>) -> Accepted {
     stored(&persistence)
 }
 
-/// Refuses what the cluster has no bookies for, unless it is in force already.
+/// Refuses a changed persistence policy for which the cluster has too few bookies. An unchanged policy is not checked.
 pub(crate) fn check_bookies(
     admin: &Admin,
     before: Option<&PersistencePolicies>,
@@ -236,7 +238,7 @@ pub(crate) fn check_persistence(persistence: &PersistencePolicies) -> Result<(),
 }
 
 pub(crate) fn auto_topic_creation(body: Option<Value>) -> Accepted {
-    // What is stored reads a negative number as none.
+    // Read the raw value first, because the stored type deserializes a negative number as absent.
     let partitions = body.as_ref().and_then(|body| body["defaultNumPartitions"].as_i64());
     let Some(policy) = read::<AutoTopicCreationOverride>(body)? else { return Ok(None) };
     let wrong = |detail: String| {
@@ -269,7 +271,8 @@ pub(crate) fn auto_subscription_creation(body: Option<Value>) -> Accepted {
     }
 }
 
-/// Both delays are in milliseconds; 0: as the broker is set, or no limit.
+/// The delayed delivery policy, with times in milliseconds. A tick time of 0 means the broker's setting, and a maximum
+/// delay of 0 means no limit.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct DelayedDelivery {
@@ -286,7 +289,7 @@ pub(crate) fn delayed_delivery(body: Option<Value>) -> Accepted {
     stored(&policies)
 }
 
-/// No filter can be installed, so every name is unknown.
+/// Refuses every entry filter as unknown, because none can be installed.
 pub(crate) fn entry_filters(body: Option<Value>) -> Accepted {
     let Some(filters) = body else { return Ok(None) };
     let names = filters.get("entryFilterNames").and_then(Value::as_str).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! All policies of a namespace at once: what a new namespace may bring along, and how they are shown.
+//! The complete policy set of a namespace: validation when a namespace is created, and the JSON that is shown for it.
 
 use axum::http::StatusCode;
 use broker::door::Policies;
@@ -37,7 +37,7 @@ const SHOWN_WHEN_SET: &[&str] = &[
     "entryFilters",
 ];
 
-/// The others, with what is shown while they are not set.
+/// The policies that are always shown, with their values while they are unset.
 fn always_shown() -> Map<String, Value> {
     let all = json!({
         "auth_policies": {"namespace_auth": {}, "destination_auth": {}, "subscription_auth_roles": {}},
@@ -69,21 +69,21 @@ fn always_shown() -> Map<String, Value> {
     }
 }
 
-/// Every policy, with the original's value for those that are not set.
+/// All policies as JSON, with Pulsar's defaults for those that are unset.
 pub(crate) fn shown(policies: &Policies) -> Result<Value, Refusal> {
     let mut all = always_shown();
     all.extend(fields(policies)?.into_iter().filter(|(_, value)| !value.is_null()));
     Ok(Value::Object(all))
 }
 
-/// The policies in a request to create a namespace; `None` when it brings none.
+/// Parses the policies in a request to create a namespace. `None` if the request has none.
 pub(crate) fn taken(body: Body) -> Result<Option<Policies>, Refusal> {
     let Some(mut fields) = body.parse::<Map<String, Value>>()? else { return Ok(None) };
     let always = always_shown();
-    // The original ignores names it does not know, and so does this.
+    // Ignore unknown fields, as Pulsar does.
     let known = |name: &String| always.contains_key(name) || SHOWN_WHEN_SET.contains(&name.as_str());
     fields.retain(|name, value| known(name) && !value.is_null());
-    // A count that is not positive stands for the default.
+    // A bundle count that is not positive selects the default.
     let count = fields.get("bundles").and_then(|bundles| bundles.get("numBundles")).and_then(Value::as_i64);
     if count.is_none_or(|count| count <= 0) {
         fields.remove("bundles");
@@ -94,7 +94,7 @@ pub(crate) fn taken(body: Body) -> Result<Option<Policies>, Refusal> {
     serde_json::from_value(Value::Object(fields)).map(Some).map_err(Refusal::malformed)
 }
 
-/// Refuses what is wrong, and what would have no effect: 501 with the policy's name.
+/// Refuses invalid policies. A policy that would have no effect is refused with 501 and its name.
 pub(crate) fn check(policies: &Policies, own_cluster: &str) -> Result<(), Refusal> {
     if policies.replication_clusters.iter().any(|cluster| cluster != own_cluster) {
         let reason =
@@ -119,13 +119,13 @@ pub(crate) fn check(policies: &Policies, own_cluster: &str) -> Result<(), Refusa
     }
 }
 
-/// Whether the policy is in force, or leaving it out would mean as much.
+/// Whether a policy can be accepted: it is supported, or omitting it would mean the same.
 fn is_without_effect(policy: &str, value: &Value, own_cluster: &str) -> bool {
     match policy {
-        // Labels of the user.
+        // User-defined labels.
         "properties" => true,
         "delayed_delivery_policies" | "dispatcherPauseOnAckStatePersistentEnabled" => true,
-        // Of clusters that are not this one they limit nothing.
+        // Rate limits for other clusters limit nothing here.
         "resource_group_name"
         | "topicDispatchRate"
         | "clusterDispatchRate"
@@ -133,19 +133,19 @@ fn is_without_effect(policy: &str, value: &Value, own_cluster: &str) -> bool {
         | "publishMaxMessageRate"
         | "clusterSubscribeRate" => true,
         "auth_policies" | "subscription_auth_mode" => true,
-        // Read with every schema. The original has given up the second in favour of the first.
+        // These are read for every schema. Pulsar has deprecated the second in favor of the first.
         "schema_compatibility_strategy"
         | "schema_auto_update_compatibility_strategy"
         | "is_allow_auto_update_schema"
         | "schema_validation_enforced" => true,
         "allowed_clusters" => value.as_array().is_some_and(|all| all.iter().all(|cluster| cluster == own_cluster)),
-        // There is nowhere to offload to; the original keeps and shows them then, too.
+        // There is no tiered storage. Pulsar also stores and shows these when it has none.
         "offload_threshold" | "offload_threshold_in_seconds" | "offload_deletion_lag_ms" => true,
         _ => is_empty(value),
     }
 }
 
-/// Null, false, zero, or nothing but such inside.
+/// Whether the value is null, false, zero or an empty string, or contains only such values.
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -178,7 +178,7 @@ mod tests {
         check(r#"{"max_topics_per_namespace":5,"max_subscriptions_per_topic":2}"#, "fine");
         check(r#"{"auth_policies":{"namespace_auth":{"me":["produce"]}}}"#, "fine");
         check(r#"{"is_allow_auto_update_schema":false,"schema_compatibility_strategy":"BACKWARD"}"#, "fine");
-        // What the original's command line and the Go client send when nothing was asked for.
+        // Pulsar's CLI and the Go client send this when the user sets no policy.
         check(
             r#"{"auth_policies":{"namespace_auth":{},"destination_auth":{},"subscription_auth_roles":{}},
                 "backlog_quota_map":{},"persistence":null,"message_ttl_in_seconds":null,"offload_threshold":-1,
@@ -187,7 +187,7 @@ mod tests {
             "fine",
         );
         check(r#"{"schema_auto_update_compatibility_strategy":"Full","schema_compatibility_strategy":"Full"}"#, "fine");
-        // The original ignores names it does not know, and counts of bundles that cannot be.
+        // Pulsar ignores unknown fields and invalid bundle counts.
         check(r#"{"of_a_later_version":1,"bundles":{"numBundles":-1}}"#, "fine");
 
         let unsupported = |policy: &str| format!("501 policy `{policy}` is not supported yet");

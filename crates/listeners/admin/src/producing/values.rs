@@ -1,4 +1,4 @@
-//! Text of a request, made into the bytes that a schema's readers expect.
+//! Encodes the text in a publish request into the bytes that the topic's schema prescribes.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use broker::door::{AvroJson, Schema, SchemaType};
 use serde_json::{Value, json};
 
-/// Each is the original's `SchemaInfo` as JSON, with the definition in Base64. Without any, messages are strings.
+/// Builds the schema of a request. `key` and `value` are each a Pulsar `SchemaInfo` as JSON, with the definition in
+/// Base64. Without a schema, messages are strings.
 pub(super) fn schema(key: Option<&str>, value: Option<&str>) -> Result<Schema, String> {
     let value = info("valueSchema", value.filter(|text| !text.is_empty()).unwrap_or(r#"{"type":"STRING"}"#))?;
     let Some(key) = key.filter(|text| !text.is_empty()) else { return Ok(value.1) };
@@ -22,7 +23,7 @@ pub(super) fn schema(key: Option<&str>, value: Option<&str>) -> Result<Schema, S
     Ok(Schema { kind: SchemaType::KeyValue, data: Schema::join_key_and_value(&key.1.data, &value.1.data), properties })
 }
 
-/// With its name.
+/// Parses a `SchemaInfo` into its name and its schema.
 fn info(field: &str, text: &str) -> Result<(String, Schema), String> {
     let read = || {
         let info: Value = serde_json::from_str(text).ok()?;
@@ -37,13 +38,13 @@ fn info(field: &str, text: &str) -> Result<(String, Schema), String> {
 }
 
 pub(super) struct Encoding {
-    /// `None`: keys are text.
+    /// `None` if keys are plain text.
     key: Option<Writer>,
     value: Writer,
 }
 
 enum Writer {
-    /// With what it expects, in words.
+    /// An encoding function, and a description of its expected input for error messages.
     Plain(fn(&str) -> Option<Vec<u8>>, &'static str),
     Avro(AvroJson),
 }
@@ -52,13 +53,13 @@ impl Encoding {
     pub(super) fn of(schema: &Schema) -> Result<Self, String> {
         let property = |name: &str| schema.properties.get(name).map(String::as_str);
         if property("__charset").is_some_and(|name| !name.eq_ignore_ascii_case("UTF-8")) {
-            return Err("strings are written in UTF-8 only".to_owned());
+            return Err("only the UTF-8 charset is supported for strings".to_owned());
         }
         if schema.kind != SchemaType::KeyValue {
             return Ok(Self { key: None, value: Writer::of(schema.kind, &schema.data)? });
         }
         let parts = schema.key_and_value().filter(|_| property("kv.encoding.type") == Some("SEPARATED"));
-        let (key, value) = parts.ok_or("keys and values are written SEPARATED only")?;
+        let (key, value) = parts.ok_or("only the SEPARATED encoding is supported for key-value schemas")?;
         let kind = |name| property(name).and_then(SchemaType::from_name).unwrap_or(SchemaType::None);
         Ok(Self {
             key: Some(Writer::of(kind("key.schema.type"), &key)?),
@@ -66,7 +67,7 @@ impl Encoding {
         })
     }
 
-    /// They are in Base64 then.
+    /// Whether keys have a schema. Such keys are stored in Base64.
     pub(super) fn has_typed_keys(&self) -> bool {
         self.key.is_some()
     }
@@ -111,7 +112,7 @@ impl Writer {
             | Type::LocalDate
             | Type::LocalTime
             | Type::LocalDateTime => {
-                return Err(format!("values of type {} cannot be made of text: use a client library", kind.name()));
+                return Err(format!("values of type {} cannot be encoded from text: use a client library", kind.name()));
             }
         })
     }

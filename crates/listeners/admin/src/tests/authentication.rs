@@ -1,4 +1,4 @@
-//! Who may send requests at all. The answers are those of the original, version 4.0.1.
+//! Authentication of HTTP requests. The expected responses are those of Pulsar 4.0.1.
 
 use authentication::{Authenticator, ProxySettings, TokenSettings};
 use authorization::Caller;
@@ -17,7 +17,7 @@ use crate::{Authentication, Settings, service};
 
 const SECRET: &str = "a secret of thirty-two bytes, ok";
 
-/// `user` and `proxy` have the password `secret`.
+/// Settings with authentication enabled. `user` and `proxy` have the password `secret`.
 fn guarded(anonymous: Option<&str>, guards_metrics: bool) -> Settings {
     let class = |name| format!("org.apache.pulsar.broker.authentication.AuthenticationProvider{name}");
     let settings = authentication::Settings {
@@ -45,7 +45,7 @@ fn request(path: &str, headers: &[(&str, &str)]) -> Request {
     headers.iter().fold(Request::builder().uri(path), with).body(Body::empty()).unwrap()
 }
 
-/// What others are told of a caller.
+/// A handler that responds with the role and the original principal that it sees.
 async fn show(Extension(caller): Extension<Caller>) -> String {
     format!("{} {}", caller.role().unwrap_or("-"), caller.original().unwrap_or("-"))
 }

@@ -1,4 +1,4 @@
-//! Namespaces that are deleted through another broker. The answers are those of the original, version 4.0.1.
+//! Deletion of a namespace through another broker. The expected responses are those of Pulsar 4.0.1.
 
 use broker::BrokerConfig;
 use metadata::{Expected, MetadataStore};
@@ -22,7 +22,7 @@ fn a_bundle_is_given_up_for_a_broker_that_deletes_the_namespace() {
         "#;
         stage.check(&table.replace("{n}", NAMESPACE)).await;
 
-        // This is how the original begins.
+        // Pulsar starts a deletion by marking the namespace as deleted.
         let path = "/admin/policies/public/n";
         let policies = stage.store.get(path).await.unwrap().unwrap().value;
         let mut policies: serde_json::Value = serde_json::from_slice(&policies).unwrap();
@@ -41,7 +41,7 @@ fn a_bundle_is_given_up_for_a_broker_that_deletes_the_namespace() {
         stage.check(&table.replace("{n}", NAMESPACE)).await;
         assert_eq!(stage.store.get("/namespace/public/n/0x80000000_0xffffffff").await.unwrap(), None);
 
-        // It may come to a halt there; whoever is asked next goes on.
+        // The deletion may stop at this point. The next broker that is asked to delete the namespace resumes it.
         let table = r#"
             DELETE {n} => 204
             GET {n} => 404 reason: Namespace does not exist

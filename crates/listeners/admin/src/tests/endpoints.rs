@@ -1,4 +1,4 @@
-//! Every endpoint of the original, asked once; `docs/endpoints.md` is what comes back.
+//! Calls every Pulsar endpoint once and generates `docs/endpoints.md` from the responses.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,16 @@ use tower::ServiceExt;
 use super::stage::on_stage;
 use crate::{Settings, old_paths, router};
 
-/// Those of Pulsar 4.0.1 without the first admin REST: method, path with a query, and a body that is right for it. `{parts}` is a topic
-/// with partitions, `{new}` a name that nothing has, `{spare}` one of something that is there and not in use.
+/// The endpoints of Pulsar 4.0.1, without the V1 admin API. Each line has the method, the path with its query, and a
+/// valid body. `{parts}` is a partitioned topic, `{new}` is an unused name, and `{spare}` names something that exists
+/// but is not in use.
 const ENDPOINTS: &str = include_str!("endpoints.txt");
 
-/// Groups that are the same as another one.
+/// Pairs of path prefixes that have the same endpoints.
 const TWINS: [(&str, &str); 3] =
     [("/admin/v2/persistent", "/admin/v2/non-persistent"), ("/v3/sources", "/v3/source"), ("/v3/sinks", "/v3/sink")];
 
-/// What is made before an endpoint is asked whose line has the first word in it.
+/// Setup requests. Each one runs before every endpoint whose line contains the setup line's first word.
 const PREPARED: &str = r#"
 / PUT /admin/v2/tenants/{tenant} {"allowedClusters":["standalone"]}
 / PUT /admin/v2/namespaces/{tenant}/{namespace} {"bundles":{"numBundles":1}}
@@ -38,15 +39,15 @@ Isolation POST /admin/v2/clusters/{cluster}/namespaceIsolationPolicies/{policyNa
 
 const HEAD: &str = "# REST endpoints
 
-All 655 endpoints of Apache Pulsar 4.0, and what a broker with default settings answers to one well-formed request for each. A test
-generates this page. The paths of the first admin REST (`/admin/…` without a version) lead to the same endpoints.
-[Rights](rights.md) says who may call them, [REST](rest.md) how to publish messages.
+This page lists all 655 REST endpoints of Apache Pulsar 4.0, each with the response of a broker with default settings to one
+well-formed request. A test generates it. The paths of the V1 admin API (`/admin/…` without a version) map to the same endpoints.
+See [Authorization](rights.md) for the permission that each endpoint requires, and [REST](rest.md) for publishing messages.
 
-An endpoint whose feature is missing answers 501 and names it. Functions, packages and transactions answer as the original does while
-they are switched off. `{parts}` stands for a partitioned topic, `{new}` and `{spare}` for names that are free or unused.
+An endpoint of an unsupported feature responds with 501 and names the feature. Functions, packages and transactions respond as they do
+in Pulsar when they are disabled. `{parts}` is a partitioned topic, `{new}` a new name, and `{spare}` an existing but unused resource.
 ";
 
-/// Status, and the body if it is JSON.
+/// Sends the request in `line` and returns the status, and the body if it is JSON.
 async fn ask(router: &Router, line: &str, names: &[(&str, String)]) -> (u16, Option<Value>) {
     let line = names.iter().fold(line.to_owned(), |line, (place, name)| line.replace(&format!("{{{place}}}"), name));
     let mut words = line.splitn(3, ' ');
@@ -102,37 +103,37 @@ fn the_page_of_endpoints_is_current() {
             }
             let (status, answer) = ask(&router, line, &names).await;
             let reason = answer.as_ref().and_then(|answer| answer["reason"].as_str());
-            // The original has this code there, too.
+            // Pulsar also responds with 500 here.
             let may_fail = line.contains("/non-persistent/") && line.ends_with("/compaction");
             if status >= 300 && reason.is_none() || status == 500 && !may_fail {
                 unknown.push(format!("{line}: {status} {reason:?}"));
             }
             let kind = match status {
                 ..300 => "success",
-                501 => "the feature is missing (501)",
+                501 => "feature not supported (501)",
                 409 | 503 if line.contains("/v3/") || line.contains("/functions") || line.contains("/worker") => {
-                    "switched off"
+                    "feature disabled"
                 }
-                _ => "refused: it needs a log or an object that is not there",
+                _ => "refused: requires a persistent topic or an object that does not exist",
             };
             *counts.entry(kind).or_insert(0) += 1;
             let words: Vec<&str> = line.split([' ', '?']).collect();
-            let reason = if kind == "switched off" { kind } else { reason.unwrap_or_default() };
+            let reason = if kind == "feature disabled" { kind } else { reason.unwrap_or_default() };
             let answer = format!("{status} {}", reason.replace(&own[0].1, "t"));
             table += &format!("| {} | `{}` | {} |\n", words[0], words[1], answer.trim_end());
         }
     });
     let sums: String = counts.iter().map(|(kind, count)| format!("| {kind} | {count} |\n")).collect();
     let page =
-        format!("{HEAD}\n| answer | endpoints |\n|--|--|\n{sums}\n| method | path | answer |\n|--|--|--|\n{table}");
+        format!("{HEAD}\n## Summary\n\n| Response | Endpoints |\n|--|--|\n{sums}\n## Endpoints\n\n| Method | Path | Response |\n|--|--|--|\n{table}");
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/endpoints.md");
     if std::env::var_os("WRITE_DOCS").is_some() {
         std::fs::write(path, &page).unwrap();
     }
-    assert!(unknown.is_empty(), "without a route or a reason:\n{}", unknown.join("\n"));
+    assert!(unknown.is_empty(), "endpoints without a route or an error reason:\n{}", unknown.join("\n"));
     let found = std::fs::read_to_string(path).unwrap();
     let new: Vec<&str> = page.lines().filter(|line| !found.contains(line)).collect();
-    assert!(found == page, "docs/endpoints.md is not current: run this test with WRITE_DOCS=1\n{}", new.join("\n"));
+    assert!(found == page, "docs/endpoints.md is out of date: run this test with WRITE_DOCS=1\n{}", new.join("\n"));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Requests against a broker in memory, as tables: what is sent, what comes back.
+//! Tests of the HTTP listener against an in-memory broker, mostly as tables of requests and expected responses.
 
 mod authentication;
 mod deletion;

@@ -1,4 +1,5 @@
-//! Names with a cluster in them, under the paths of the first admin REST. The answers are those of the original, version 4.0.1.
+//! V1 names, which contain a cluster, under the paths of the V1 admin API. The expected responses are those of Pulsar
+//! 4.0.1.
 
 use broker::BrokerConfig;
 

@@ -1,4 +1,5 @@
-//! What operators say about where namespaces are, and packages. That brokers and bookies keep to it: `tests/e2e/test_placement.py`.
+//! Placement policies, bundle splitting, packages and resource quotas. `tests/e2e/test_placement.py` tests that brokers
+//! and bookies follow the placement policies.
 
 use std::time::Duration;
 
@@ -73,7 +74,7 @@ fn a_bundle_is_split_by_its_owner() {
         one.check(&named(table)).await;
         assert_eq!(one.admin.broker.owned_bundles(), ["public/n/0x7fffffff_0xffffffff"]);
 
-        // As when it hears late of a split by another broker.
+        // Simulate a split by another broker that the owner learns about late.
         let split =
             r#"{"bundles":{"boundaries":["0x00000000","0x7fffffff","0xa0000000","0xffffffff"],"numBundles":3}}"#;
         two.store.put("/admin/local-policies/public/n", split.into(), Expected::Any).await.unwrap();
@@ -170,7 +171,7 @@ fn a_bundle_has_its_own_resource_quota_or_the_default() {
         "#;
         let table = table.replace("{b}", "{q}/public/n/0x00000000_0x40000000").replace("{n}", NAMESPACE);
         stage.check(&table.replace("{q}", "/admin/v2/resource-quotas")).await;
-        // Where brokers of the original look for it.
+        // The quota is stored where Pulsar brokers look for it.
         let node = "/loadbalance/resource-quota/public/n/0x00000000_0x40000000";
         assert!(stage.store.get(node).await.unwrap().is_some());
         stage.check(&format!("DELETE {NAMESPACE} => 204")).await;

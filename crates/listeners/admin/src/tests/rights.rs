@@ -1,4 +1,5 @@
-//! Who may do what over HTTP: every route with six roles, the ways around that somebody might find, and the page that lists them.
+//! Authorization over HTTP: every route with six roles, attempts to bypass the checks, and the table of routes in
+//! `docs/rights.md`.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,7 @@ use crate::{Settings, old_paths, routes, trim};
 
 const ROLES: [&str; 6] = ["nobody", "producer", "consumer", "other-admin", "admin", "root"];
 
-/// What a refusal for want of a right begins with; the existence of what was asked for must not show in it.
+/// The prefixes of authorization errors. These errors must not reveal whether the requested object exists.
 const REFUSALS: [&str; 5] = [
     "Unauthorized to validate",
     "This operation requires super-user access",
@@ -28,7 +29,7 @@ const REFUSALS: [&str; 5] = [
     "Tenant does not exist",
 ];
 
-/// The service without what finds out who asks: tests say it.
+/// The routes without the authentication middleware. Tests set the caller directly.
 struct Door {
     stage: Stage,
     router: Router,
@@ -43,8 +44,9 @@ fn with_rights(test: impl AsyncFnOnce(Door)) {
     });
 }
 
-/// Tenant `t` of `admin` and tenant `o` of `other-admin`, with a namespace `n` and a topic `x` each. In `t/n`, `producer` may produce
-/// and `consumer` consume. What is there already stays.
+/// Creates tenant `t` with the admin `admin` and tenant `o` with the admin `other-admin`, each with a namespace `n` and
+/// a topic `x`. In `t/n`, the role `producer` may produce and the role `consumer` may consume. Existing objects are
+/// kept.
 async fn found(door: &Door) {
     let broker = &door.stage.admin.broker;
     let cluster = broker.config().cluster.clone();
@@ -67,7 +69,7 @@ async fn found(door: &Door) {
     }
 }
 
-/// Status and reason. The request is already known to come from `role`, or from nobody.
+/// Sends a request that is already authenticated as `role`, or has no role, and returns the status and the reason.
 async fn ask(door: &Door, role: Option<&str>, method: &str, path: &str, body: &str) -> (u16, String) {
     let request = Request::builder()
         .method(method)
@@ -90,7 +92,7 @@ fn is_refused(status: u16, reason: &str) -> bool {
     [401, 403, 404].contains(&status) && REFUSALS.iter().any(|refusal| reason.starts_with(refusal))
 }
 
-/// By the table of the original, in its own words, and not by the code that decides.
+/// The roles that have a permission. This follows Pulsar's rules and names, independently of the code under test.
 fn who_may(right: Right) -> &'static str {
     let right = right.to_string();
     match right.split_once(": ").unwrap_or((right.as_str(), "")) {
@@ -110,7 +112,7 @@ fn who_may(right: Right) -> &'static str {
     }
 }
 
-/// The path with names in their places.
+/// Replaces the placeholders in a route's path with names.
 fn filled(path: &str) -> String {
     let names = [
         ("{tenant}", "t"),
@@ -141,7 +143,7 @@ fn every_route_lets_in_who_has_its_right_and_nobody_else() {
         for Declared { method, path, right, .. } in passing {
             let path = path.replace("non-persistent", "persistent");
             let same = |one: &&Declared| one.method == method && one.path == path && one.right == right;
-            assert!(declared.iter().any(|one| same(&one)), "{method} {path} takes something else there");
+            assert!(declared.iter().any(|one| same(&one)), "{method} {path} requires a different permission for non-persistent topics");
         }
         let (mut wrong, mut is_whole) = (Vec::new(), false);
         for Declared { method, path, right, .. } in declared {
@@ -167,7 +169,7 @@ fn every_route_lets_in_who_has_its_right_and_nobody_else() {
     });
 }
 
-/// `role METHOD path => status reason…`
+/// Runs a table with one request per line: `role METHOD path [body] => status reason…`.
 async fn check(door: &Door, table: &str) {
     for line in table.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let (request, expected) = line.split_once(" => ").unwrap();
@@ -268,16 +270,16 @@ fn grants_count_at_once_for_partitions_too_and_until_they_are_taken_back() {
     });
 }
 
-/// The part of `docs/rights.md` between two marks.
+/// The path of `docs/rights.md`. The test generates the part between the two `routes` markers.
 pub(super) const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/rights.md");
 
 #[test]
 fn the_page_of_rights_is_current() {
     let mut declared = routes().declared();
-    // Both domains have the same.
+    // Both domains require the same permissions.
     declared.retain(|one| !one.path.starts_with("/admin/v2/non-persistent"));
     declared.sort_by(|a, b| (&a.path, a.method).cmp(&(&b.path, b.method)));
-    let mut table = "| method | path | right |\n|--|--|--|\n".to_owned();
+    let mut table = "| Method | Path | Required permission |\n|--|--|--|\n".to_owned();
     for Declared { method, path, right, .. } in &declared {
         table += &format!("| {} | `{path}` | {right} |\n", if *method == "*" { "any" } else { method });
     }
@@ -288,5 +290,5 @@ fn the_page_of_rights_is_current() {
         std::fs::write(PAGE, format!("{before}<!-- routes -->\n{table}<!-- end of routes -->{after}")).unwrap();
         return;
     }
-    assert!(found == table, "docs/rights.md is not current: run this test with WRITE_DOCS=1");
+    assert!(found == table, "docs/rights.md is out of date: run this test with WRITE_DOCS=1");
 }

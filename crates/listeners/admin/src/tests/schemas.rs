@@ -1,4 +1,4 @@
-//! Schemas over REST.
+//! The schema endpoints.
 
 use broker::BrokerConfig;
 

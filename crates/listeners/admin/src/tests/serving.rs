@@ -1,4 +1,4 @@
-//! Brokers, lookup, and services that are not there. The answers are those of the original, version 4.0.1.
+//! Brokers, lookup, metrics and unsupported services. The expected responses are those of Pulsar 4.0.1.
 
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ fn settings_change_while_brokers_run() {
             let max_tenants = changes.get("maxTenants").map(number).transpose()?;
             Ok(BrokerConfig { max_tenants, ..BrokerConfig::default() })
         };
-        // A broker of the original was here before, and takes what no broker can act on.
+        // A Pulsar broker has stored values earlier. It also accepts values that no broker can apply.
         let before = r#"{"maxTenants":"many","loadBalancerSheddingEnabled":"false"}"#;
         stage.store.put("/admin/configuration", before.into(), Expected::Any).await.unwrap();
         let changing = ChangingSettings { keys: &["maxTenants"], configure: Box::new(configure) };
@@ -94,7 +94,7 @@ fn settings_change_while_brokers_run() {
         "#;
         let table = table.replace("{c}", "/admin/v2/brokers/configuration");
         stage.check(&table.replace("{tenant}", tenant)).await;
-        // Another broker changes it.
+        // Another broker changes the setting.
         stage.store.put("/admin/configuration", r#"{"maxTenants":"4"}"#.into(), Expected::Any).await.unwrap();
         while stage.admin.broker.settings().max_tenants != Some(4) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -122,7 +122,7 @@ fn racks_of_bookies() {
             GET {r} => 200 {"default":{"b:1":{"rack":"/r1","hostname":"h"},"b:3":{}}}
         "#;
         stage.check(&table.replace("{r}", "/admin/v2/bookies/racks-info")).await;
-        // Placement reads the same.
+        // The placement policy reads the same node.
         let node = stage.store.get(RACKS_PATH).await.unwrap().unwrap().value;
         let racks = RackMap::parse(&node).unwrap();
         assert_eq!(racks.of(&"b:1".into()).map(|at| at.rack()), Some("/r1"));
@@ -137,7 +137,7 @@ fn a_broker_without_metadata_is_not_healthy() {
         stage.store.lose_session();
         stage.check(&format!("{health} => 500 reason: the metadata session is lost")).await;
         stage.store.regain_session();
-        // Its topics are still being closed.
+        // The broker's topics are still being closed.
         while stage.ask(health).await != (200, "ok".to_owned()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -193,7 +193,7 @@ fn what_is_not_there() {
     });
 }
 
-/// The page of metrics, with a topic and a subscription.
+/// Creates a topic with a subscription and returns the metrics page.
 async fn metrics(stage: &super::stage::Stage) -> String {
     let table = r#"
         PUT /admin/v2/persistent/public/default/m => 204
@@ -292,7 +292,7 @@ fn many_topics_are_looked_at_in_portions_and_each_once() {
         assert!(page.contains("pulsar_broker_topics_count{cluster=\"standalone\"} 301\n"));
 
         let answer = stage.answer("GET /admin/v2/broker-stats/topics").await;
-        // What is closed before its turn is not opened for it.
+        // A topic that is closed before its batch is collected is not reopened.
         stage.check("PUT /admin/v2/persistent/public/n/t7/unload => 204").await;
         let page = text(answer).await;
         let all: serde_json::Value = serde_json::from_str(&page).unwrap();
@@ -307,7 +307,7 @@ fn many_topics_are_looked_at_in_portions_and_each_once() {
 #[test]
 fn backlogs_are_cleared_and_subscriptions_deleted_bundle_by_bundle() {
     on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
-        // The topic lies in the last of four bundles.
+        // The topic is in the last of four bundles.
         let table = r#"
             PUT {t} => 204
             PUT {t}/subscription/s => 204

@@ -1,4 +1,4 @@
-//! A broker on a metadata store and a bookie in memory, and the whole HTTP service before it.
+//! The test fixture: the complete HTTP service in front of a broker with an in-memory metadata store and bookie.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -87,7 +87,8 @@ impl Stage {
         Stage { admin: Admin::new(broker, settings, Vec::new), store: memory }
     }
 
-    /// Status and body of the answer to `METHOD path [body]`. A body that begins with `@type ` has that content type.
+    /// Sends `METHOD path [body]` and returns the status and the body. A request body that begins with `@type ` is sent
+    /// with that content type.
     pub(super) async fn ask(&self, line: &str) -> (u16, String) {
         let answer = self.answer(line).await;
         let status = answer.status().as_u16();
@@ -95,14 +96,14 @@ impl Stage {
         (status, String::from_utf8(body.to_vec()).unwrap())
     }
 
-    /// Status, and where else the request is to be made.
+    /// Sends a request and returns the status and the `Location` header.
     pub(super) async fn asked_at(&self, line: &str) -> (u16, Option<String>) {
         let answer = self.answer(line).await;
         let there = answer.headers().get(header::LOCATION).map(|there| there.to_str().unwrap().to_owned());
         (answer.status().as_u16(), there)
     }
 
-    /// Its body is not read yet.
+    /// Sends a request and returns the response without reading its body.
     pub(super) async fn answer(&self, line: &str) -> Response {
         let mut parts = line.splitn(3, ' ');
         let (method, path) = (parts.next().unwrap(), parts.next().unwrap());
@@ -124,8 +125,10 @@ impl Stage {
         service(self.admin.clone()).oneshot(request).await.unwrap()
     }
 
-    /// One request a line: `METHOD path [body] => status [body]`. Only the status counts where no body is given; `*` at its
-    /// end stands for any rest; a reason is written without its JSON: `404 reason: …`.
+    /// Runs a table with one request per line: `METHOD path [body] => status [body]`.
+    ///
+    /// If no expected body is given, only the status is compared. A final `*` matches any remainder. An error reason is
+    /// written without its JSON, as in `404 reason: …`.
     pub(super) async fn check(&self, table: &str) {
         for line in table.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let (request, expected) = line.split_once(" => ").unwrap_or_else(|| panic!("no `=>` in `{line}`"));

@@ -1,4 +1,4 @@
-//! Clusters, tenants, namespaces and their policies. The answers are those of the original, version 4.0.1.
+//! Clusters, tenants, namespaces and their policies. The expected responses are those of Pulsar 4.0.1.
 
 use broker::BrokerConfig;
 
@@ -116,7 +116,7 @@ fn namespaces() {
             POST /admin/v2/namespaces/public/none/clearBacklog => 204
         "#;
         stage.check(table).await;
-        // Everything is shown, with the original's values for what was never set.
+        // All policies are shown, with Pulsar's defaults for those that were never set.
         let (_, body) = stage.ask("GET /admin/v2/namespaces/public/m").await;
         let expected = r#"{"allowed_clusters":[],"auth_policies":{"destination_auth":{},"namespace_auth":{},
             "subscription_auth_roles":{}},"backlog_quota_map":{},"bundles":{"boundaries":["0x00000000","0x40000000",
@@ -290,7 +290,7 @@ fn policies() {
             GET {n}/subscribeRate => 200 {"ratePeriodInSecond":30,"subscribeThrottlingRatePerConsumer":5}
             DELETE {n}/subscribeRate => 204
 
-            # What nothing acts on is read as not set, and not accepted.
+            # Policies of unsupported features.
             GET {n}/replicatorDispatchRate => 200
             POST {n}/replicatorDispatchRate {"dispatchThrottlingRateInMsg":100} => 204
             DELETE {n}/replicatorDispatchRate => 204
@@ -330,7 +330,7 @@ fn backlog_quotas() {
             POST {n}/backlogQuota {"limitSize":1,"policy":"none"} => 400
             POST {n}/backlogQuota {"limitSize":"much","policy":"producer_exception"} => 400
             POST {none}/backlogQuota {"limitSize":1,"policy":"producer_exception"} => 404 reason: Namespace does not exist
-            # What is retained has to be more than what may pile up.
+            # The retention limits must exceed the backlog quota.
             POST {n}/retention {"retentionTimeInMinutes":10,"retentionSizeInMB":10} => 204
             POST {n}/backlogQuota {"limitSize":10485760,"limitTime":-1,"policy":"producer_exception"} => 412 reason: Backlog Quota exceeds configured retention quota for namespace. Please increase retention quota and retry
             POST {n}/backlogQuota {"limitSize":-1,"limitTime":600,"policy":"producer_exception"} => 412

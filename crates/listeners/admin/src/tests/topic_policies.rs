@@ -1,4 +1,4 @@
-//! Policies of single topics.
+//! Topic-level policies.
 
 use broker::BrokerConfig;
 

@@ -1,4 +1,4 @@
-//! Topics and what is asked about them. The answers are those of the original, version 4.0.1.
+//! The topic endpoints. The expected responses are those of Pulsar 4.0.1.
 
 use broker::BrokerConfig;
 use metadata::{Expected, MetadataStore};

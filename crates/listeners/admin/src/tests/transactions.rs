@@ -1,4 +1,4 @@
-//! Transactions as operators see them. What the original's client makes of the answers: `tests/e2e/java`.
+//! The transaction endpoints. `tests/e2e/java` checks that Pulsar's client understands the responses.
 
 use authorization::{Authorization, Caller};
 use axum::body::{Body, to_bytes};

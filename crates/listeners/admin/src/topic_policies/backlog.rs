@@ -1,4 +1,4 @@
-//! Backlog quotas of a topic, and what they and its retention must have to do with each other.
+//! Backlog quotas of a topic, and the check that they fit within its retention policy.
 
 use authorization::{Access, PolicyName, Right};
 use axum::extract::State;
@@ -62,7 +62,7 @@ async fn remove(
     change(&admin, &topic, query.scope(), remove).await
 }
 
-/// What is retained has to be more than what may pile up.
+/// Refuses a change after which a backlog quota is not smaller than the retention limits.
 pub(super) fn check(old: &TopicPolicies, new: &TopicPolicies, in_force: &Effective) -> Result<(), Refusal> {
     let none = RetentionPolicies::default();
     let retention = new.retention_policies.as_ref().or(in_force.retention.as_ref()).unwrap_or(&none);

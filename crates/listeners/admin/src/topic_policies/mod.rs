@@ -1,6 +1,7 @@
-//! Policies of single topics: one endpoint for each, made from one table, as those of namespaces are.
+//! Topic-level policies: one endpoint per policy, generated from a table, as for namespace policies.
 //!
-//! Nothing that no part of this version acts on is accepted. What Java brokers have set is shown, and can be removed.
+//! Policies of unsupported features are generally refused. Values that Pulsar brokers have set are still shown and can
+//! be removed.
 
 mod backlog;
 mod table;
@@ -21,7 +22,7 @@ use crate::rights::{Endpoint, Routes, get};
 
 use self::table::{Place, Policy, Unset, Verb};
 
-/// Below `/persistent` and `/non-persistent`.
+/// Routes below `/persistent` and `/non-persistent`.
 pub(crate) fn routes() -> Routes {
     let mut router = Routes::new().merge(backlog::routes());
     for policy in table::POLICIES {
@@ -34,7 +35,7 @@ pub(crate) fn routes() -> Routes {
     router.route("/{tenant}/{namespace}/{topic}/{subscription}/dispatchRate", of_subscription)
 }
 
-/// What any of these requests may ask beside its body.
+/// The query parameters of the topic policy endpoints.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Query {
@@ -51,7 +52,8 @@ impl Query {
         if self.is_global == Some(true) { Scope::Global } else { Scope::Local }
     }
 
-    /// Whether what the namespace or the broker says is asked for, too. As in the original, the other scope is not looked at.
+    /// Whether an unset policy falls back to the namespace's or the broker's value. As in Pulsar, the other scope
+    /// (local or global) is not consulted.
     fn applied(&self) -> bool {
         self.applied == Some(true)
     }
@@ -76,7 +78,7 @@ fn endpoint(policy: &'static Policy) -> Endpoint {
     )
 }
 
-/// Partitions have the policies of their topic, and what is not there has none.
+/// Refuses a partition, which has the policies of its partitioned topic, and a topic that does not exist.
 async fn check_topic(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
     if topic.is_partition() {
         return Err(Refusal::precondition("Not allowed to set/get topic policy for a partition"));
@@ -87,7 +89,7 @@ async fn check_topic(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// As JSON, for access by name; empty when nothing was ever set.
+/// The topic's own policies as JSON, for access by field name. The map is empty if none was ever set.
 async fn own(admin: &Admin, topic: &TopicName, scope: Scope) -> Result<Map<String, Value>, Refusal> {
     check_topic(admin, topic).await?;
     match admin.broker.topic_policies(topic, scope).await? {
@@ -151,7 +153,7 @@ async fn write(
     body: Body,
 ) -> Answer {
     check_topic(&admin, &topic).await?;
-    // The only one that does not come as a body.
+    // The message TTL is the only policy that is sent in the query instead of the body.
     let given = if policy.path == "messageTTL" { query.message_ttl.clone().map(Value::String) } else { body.value() };
     let value = (policy.accept)(&admin, given)?;
     change(&admin, &topic, query.scope(), |fields| policy.place.put(fields, value)).await

@@ -1,4 +1,5 @@
-//! The table of policies: path, place in the stored JSON, what is accepted, what is answered while it is not set.
+//! The table of topic policies: the path of each, its location in the stored JSON, the accepted values, and the
+//! response while it is unset.
 
 use authorization::{Access, PolicyName, PolicyName as Of, Right};
 use axum::http::StatusCode;
@@ -17,7 +18,8 @@ pub(super) enum Place {
     Delays,
 }
 
-/// One object of the REST API, three fields of what is stored, and what is shown for one that is not set.
+/// Maps the delayed delivery object of the REST API to three stored fields. Each row holds the REST name, the stored
+/// name, and the value shown while the field is unset.
 #[expect(clippy::type_complexity, reason = "a table of three columns")]
 pub(super) const DELAYS: [(&str, &str, fn() -> Value); 3] = [
     ("active", "delayedDeliveryEnabled", || json!(false)),
@@ -31,23 +33,23 @@ pub(super) enum Verb {
     Put,
 }
 
-/// The answer to GET while the policy is not set.
+/// The response to GET while the policy is unset.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Unset {
     /// 200 with an empty body.
     Nothing,
-    /// 204.
+    /// 204 No Content.
     NoContent,
     EmptyList,
     False,
 }
 
-/// From a body (`None`: empty) to what is stored (`None`: not set any more).
+/// Validates a request body (`None` if it is empty) and returns the value to store (`None` to unset the policy).
 type Accept = fn(&Admin, Option<Value>) -> Result<Option<Value>, Refusal>;
 
 pub(super) struct Policy {
     pub path: &'static str,
-    /// What it takes to see it, and to change it.
+    /// The permissions required to read the policy and to change it.
     pub read: Right,
     pub write: Right,
     pub place: Place,
@@ -55,11 +57,11 @@ pub(super) struct Policy {
     pub removable: bool,
     pub unset: Unset,
     pub accept: Accept,
-    /// What is in force, for requests with `applied=true`; `None`: they are answered like others.
+    /// Returns the effective value, for requests with `applied=true`. If it is `None`, that parameter is ignored.
     pub applied: Option<fn(&Effective) -> Value>,
 }
 
-/// The commonest form; the table says what is different.
+/// A policy with the most common settings. Table entries override the fields that differ.
 const fn policy(path: &'static str, name: PolicyName, field: &'static str, accept: Accept) -> Policy {
     Policy {
         path,
@@ -80,7 +82,7 @@ macro_rules! limit {
     };
 }
 
-/// 0 stands for no limit.
+/// A limit as JSON, where 0 means no limit.
 fn count(limit: Option<u32>) -> Value {
     json!(limit.unwrap_or(0))
 }
@@ -275,7 +277,7 @@ pub(super) const POLICIES: &[Policy] = &[
         }),
         ..policy("subscribeRate", Of::Rate, "subscribeRate", |_, body| values::subscribe_rate(body))
     },
-    // Our cursors store any number of gaps, so only brokers of the original ever have to pause.
+    // Hulse cursors store any number of acknowledgement gaps, so only Pulsar brokers ever need to pause.
     Policy {
         unset: Unset::False,
         applied: Some(|all| json!(all.pause_on_ack_state)),
@@ -286,7 +288,7 @@ pub(super) const POLICIES: &[Policy] = &[
             |_, _| Ok(Some(json!(true))),
         )
     },
-    // Nothing acts on those below.
+    // The remaining policies have no effect on this broker.
     policy("offloadPolicies", Of::Offload, "offloadPolicies", |_, body| values::offload_policies(body)),
     Policy {
         verb: Verb::Put,
