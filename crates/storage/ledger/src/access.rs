@@ -1,3 +1,5 @@
+//! The interface to a single bookie, whether in this process or remote.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,35 +9,38 @@ use bytes::Bytes;
 
 use crate::ExplicitLac;
 
-/// One bookie, wherever it is.
+/// Access to one bookie, in this process or over the network.
 ///
-/// `NoLedger` and `NoEntry` are proofs: recovery closes ledgers on them. An implementation that is not certain (a folder was
-/// lost, a connection broke, a checksum was wrong) answers with another error.
+/// `NoLedger` and `NoEntry` are proofs of absence: recovery closes ledgers based on them. An implementation that is not
+/// certain (a directory was lost, a connection broke, a checksum was wrong) must return another error.
 #[async_trait]
 pub trait BookieAccess: Send + Sync {
-    /// Posts an add and returns at once. Its end comes to `sink`, exactly once, when the entry is durable or has failed. Adds
-    /// to one ledger keep their order.
+    /// Submits an add and returns immediately. `sink` receives the result exactly once, when the entry is durable or
+    /// has failed. Adds to one ledger keep their order.
     fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>);
 
-    /// The same for several, which had better share a commit.
+    /// Like [`Self::add`], for several adds that should share a group commit if possible.
     fn add_all(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
         ops.for_each(|op| self.add(op, sink));
     }
 
-    /// The same for a caller that has nothing else to do: a bookie in this process may use his thread for one quick commit.
+    /// Like [`Self::add_all`], for a caller that is otherwise idle: a bookie in this process may run one quick commit
+    /// on the caller's thread.
     fn add_all_at_leisure(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
         self.add_all(ops, sink);
     }
 
-    /// Whether adds are refused at the moment, as on a full disk. A hint: an add may fail nevertheless, or get through.
+    /// Whether the bookie currently refuses adds, for example because a disk is full. This is only a hint: an add may
+    /// still fail or succeed.
     fn is_read_only(&self) -> bool {
         false
     }
 
-    /// The whole entries `first..=last`, in order and without gaps, as many as `max_bytes` allow but at least one.
+    /// Reads the complete entries `first..=last` in order and without gaps: as many as `max_bytes` allows, but at least
+    /// one.
     ///
     /// # Errors
-    /// Those of entry `first`; when a later entry cannot be read, the ones before it are returned.
+    /// Fails only if entry `first` cannot be read. If a later entry cannot be read, the entries before it are returned.
     async fn read(
         &self,
         ledger: LedgerId,
@@ -44,36 +49,38 @@ pub trait BookieAccess: Send + Sync {
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError>;
 
-    /// Refuses all adds to the ledger but those of its recovery, from now on and for ever.
+    /// Fences the ledger: the bookie permanently refuses all adds to it except recovery adds.
     ///
-    /// The fence is durable on return, also for a ledger the bookie has not heard of, which is `Ok` with nothing in it. An
-    /// entry that `read` returns afterwards is durable, and one that it denies will never be written.
+    /// The fence is durable on return, even if the bookie does not know the ledger (the result is then `Ok` and empty).
+    /// An entry that `read` returns afterwards is durable, and an entry that `read` reports as absent will never be
+    /// written.
     async fn fence(&self, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError>;
 
-    /// The highest LAC that the bookie knows, without fencing.
+    /// Returns the highest LAC that the bookie knows, without fencing the ledger.
     async fn read_lac(&self, ledger: LedgerId) -> Result<EntryId, BookieError>;
 
-    /// Waits until the bookie's LAC of the ledger is above `previous`, or for `timeout`; returns the LAC, and the entry behind
-    /// `previous` if the bookie has it and it is confirmed.
+    /// Long poll: waits until the bookie's LAC for the ledger exceeds `previous`, or until `timeout`. Returns the LAC,
+    /// and the entry after `previous` if the bookie has it and it is confirmed.
     ///
-    /// Only bookies behind the wire can be waited for; others refuse it with [`BookieError::BadRequest`].
+    /// Only remote bookies support this; others return [`BookieError::BadRequest`].
     async fn next_confirmed(
         &self,
         ledger: LedgerId,
         _previous: EntryId,
         _timeout: Duration,
     ) -> Result<(EntryId, Option<Bytes>), BookieError> {
-        Err(BookieError::BadRequest { ledger, detail: "this bookie cannot be waited for".into() })
+        Err(BookieError::BadRequest { ledger, detail: "this bookie does not support long polling".into() })
     }
 
-    /// Stores an explicit LAC, for readers in other processes. Durable on return.
+    /// Stores an explicit LAC for readers in other processes. The LAC is durable on return.
     ///
-    /// Only bookies behind the wire have such readers; others refuse it with [`BookieError::BadRequest`].
+    /// Only remote bookies have such readers; others return [`BookieError::BadRequest`].
     async fn write_lac(&self, lac: ExplicitLac) -> Result<(), BookieError> {
-        Err(BookieError::BadRequest { ledger: lac.ledger, detail: "this bookie keeps no explicit LAC".into() })
+        Err(BookieError::BadRequest { ledger: lac.ledger, detail: "this bookie does not store explicit LACs".into() })
     }
 
-    /// The ledger's metadata is gone: its entries may be collected. Durable on return, and idempotent.
+    /// Notifies the bookie that the ledger's metadata is deleted, so that its entries may be garbage-collected. Durable
+    /// on return, and idempotent.
     async fn forget(&self, ledger: LedgerId) -> Result<(), BookieError>;
 }
 

@@ -1,4 +1,4 @@
-//! Which bookies there are, and the way to each.
+//! The interface for choosing bookies and getting access to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,22 +11,24 @@ use crate::{BookieAccess, Quorums};
 
 /// The bookies of a cluster.
 ///
-/// What is chosen here is a guess about the near future: a chosen bookie may fail nevertheless, and is replaced then.
+/// A choice is based on current knowledge only: a chosen bookie may still fail, and is then replaced.
 #[async_trait]
 pub trait Bookies: Send + Sync {
-    /// The way to a bookie. `None`: it is not known where it is; that says nothing about what it holds.
+    /// Returns access to a bookie, or `None` if its address is unknown. `None` says nothing about the entries that the
+    /// bookie holds.
     async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>>;
 
-    /// Bookies for a new ledger, in the order of its ensemble.
+    /// Chooses the bookies for a new ledger, in ensemble order.
     ///
     /// # Errors
-    /// Too few take entries.
+    /// Too few bookies are writable.
     fn choose(&self, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies>;
 
-    /// Who takes over a position of an ensemble: none of the others in it, and none of `avoided`.
+    /// Chooses a replacement bookie for `position`. The replacement is neither at another position of `ensemble` nor in
+    /// `avoided`.
     ///
     /// # Errors
-    /// There is nobody else.
+    /// No such bookie is available.
     fn replace(
         &self,
         quorums: Quorums,
@@ -35,12 +37,13 @@ pub trait Bookies: Send + Sync {
         avoided: &BTreeSet<BookieId>,
     ) -> Result<BookieId, NotEnoughBookies>;
 
-    /// [`Self::choose`] for a ledger that may be kept to groups of its own. Bookies that know no groups are everybody's.
+    /// Like [`Self::choose`], for a ledger that may be restricted to its own isolation groups. An implementation
+    /// without isolation groups ignores the restriction.
     fn choose_in(&self, _groups: Option<&Groups>, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
         self.choose(quorums)
     }
 
-    /// [`Self::replace`] for such a ledger.
+    /// Like [`Self::replace`], for a ledger that may be restricted to its own isolation groups.
     fn replace_in(
         &self,
         _groups: Option<&Groups>,
@@ -52,40 +55,41 @@ pub trait Bookies: Send + Sync {
         self.replace(quorums, ensemble, position, avoided)
     }
 
-    /// Whether there may ever be somebody to take over. If not, a writer ends its ledger at once when a bookie fails.
+    /// Whether a replacement bookie can ever be available. If not, a writer ends its ledger as soon as a bookie fails.
     fn can_replace(&self) -> bool;
 
-    /// Whether a new ledger could take entries now.
+    /// Checks whether a new ledger could accept entries now.
     ///
     /// # Errors
-    /// Too few take entries.
+    /// Too few bookies are writable.
     fn check_writable(&self, quorums: Quorums) -> Result<(), NotEnoughBookies>;
 
-    /// A request failed in a way that speaks against the bookie.
+    /// Records a request failure that suggests the bookie is unhealthy.
     fn note_failure(&self, _bookie: &BookieId) {}
 
-    /// A reader got its entries sooner from somebody who was asked later.
+    /// Records that the bookie was slow: a reader got its entries sooner from a bookie that it asked later.
     fn note_slow(&self, _bookie: &BookieId) {}
 
-    /// Whether readers should ask the bookie before others.
+    /// Whether readers should ask this bookie before unhealthy ones.
     fn is_sound(&self, _bookie: &BookieId) -> bool {
         true
     }
 
-    /// Bookies that are to be told of deleted ledgers. Others find out by themselves, from the metadata store.
+    /// The bookies that must be notified of deleted ledgers. Other bookies detect deletions through the metadata store.
     fn listeners(&self) -> &[(BookieId, Arc<dyn BookieAccess>)] {
         &[]
     }
 }
 
+/// Too few bookies are available for an ensemble or for a replacement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{wanted} bookies are needed, and only {available} take entries")]
+#[error("{wanted} bookies are needed, but only {available} are writable")]
 pub struct NotEnoughBookies {
     pub wanted: usize,
     pub available: usize,
 }
 
-/// Bookies that are always the same ones: those of one process, or of one command.
+/// A fixed set of bookies, such as those of one process or of one command.
 pub struct FixedBookies(pub Vec<(BookieId, Arc<dyn BookieAccess>)>);
 
 #[async_trait]
@@ -94,7 +98,8 @@ impl Bookies for FixedBookies {
         self.0.iter().find(|(known, _)| known == bookie).map(|(_, access)| access.clone())
     }
 
-    /// The first ones, also if they are read-only now: who wants to know asks [`Bookies::check_writable`].
+    /// Chooses the first bookies of the list, even if they are read-only now; [`Bookies::check_writable`] checks for
+    /// that.
     fn choose(&self, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
         let (wanted, available) = (quorums.ensemble(), self.0.len());
         let chosen = self.0.get(..wanted).ok_or(NotEnoughBookies { wanted, available })?;

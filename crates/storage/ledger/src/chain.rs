@@ -1,6 +1,6 @@
-//! Errors for those who cannot follow their causes: log lines, and messages to clients.
+//! Formats an error with its sources, for log lines and messages to clients.
 
-/// An error with everything that led to it, in one line.
+/// Displays an error and all of its sources on one line.
 #[derive(Debug)]
 pub struct Chain<'a>(pub &'a dyn std::error::Error);
 

@@ -1,11 +1,12 @@
-//! Which bookies a cluster has, and the way to each: [`RegisteredBookies`].
+//! Tracks the bookies of a cluster and provides access to them: see [`RegisteredBookies`].
 //!
-//! `known` decides with what was last heard (who is there, in which racks, who failed of late: `quarantine`), `connections` finds
-//! bookies and keeps the ways to them; here is the task that listens to the metadata store. Unlike most of this crate, this module
-//! needs a tokio runtime.
+//! `known` chooses bookies from the last known state (registrations, racks, and recent failures from `quarantine`).
+//! `connections` resolves addresses and caches connections. This module holds the task that watches the metadata store.
+//! Unlike most of this crate, it needs a tokio runtime.
 //!
-//! **Invariants.** What was known stays true until the store says otherwise: no answer changes nothing, and an empty list of bookies
-//! says more about the store than about the bookies. A quarantined bookie is avoided, never forbidden.
+//! **Invariants.** The last known state stays valid until the store reports a change. A failed read changes nothing,
+//! and an empty list of bookies is taken as a problem of the store, not of the bookies. A quarantined bookie is
+//! avoided, but never excluded.
 
 mod connections;
 mod known;
@@ -37,22 +38,23 @@ use crate::placement::{Groups, Placed, RACKS_PATH, RackMap};
 use crate::remote::RemoteConfig;
 use crate::{BookieAccess, Bookies, NotEnoughBookies, Quorums};
 
-/// The pause after the store did not answer, unless it makes itself heard before.
+/// Delay before retrying a failed read of the metadata store. A watch event ends the delay early.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Where a cluster keeps what is to be known about its bookies.
+/// The metadata stores that hold the bookie registrations and the rack configuration.
 #[derive(Clone)]
 pub struct DirectoryStores {
-    /// Where bookies are registered, below `root`.
+    /// The store in which bookies register, below `root`.
     pub ledgers: Arc<dyn MetadataStore>,
     pub root: LedgersRoot,
-    /// Where operators say which racks bookies are in ([`RACKS_PATH`]): the store of the brokers, mostly the same.
+    /// The store that holds the rack configuration ([`RACKS_PATH`]). This is the brokers' store, usually the same as
+    /// `ledgers`.
     pub racks: Arc<dyn MetadataStore>,
 }
 
 /// The bookies that are registered in a cluster's metadata store.
 ///
-/// Follows the store until it is dropped.
+/// A background task watches the store until this value is dropped.
 pub struct RegisteredBookies {
     remote: RemoteBookies,
     directory: Arc<Directory>,
@@ -68,17 +70,17 @@ struct Directory {
 struct State {
     known: Known,
     rng: StdRng,
-    /// The last value of the node, so that it is not complained about twice.
+    /// The last value read from the rack node, kept so that an invalid value is logged only once.
     racks: Option<Bytes>,
     adheres: bool,
 }
 
 impl RegisteredBookies {
-    /// Returns when it is known who is there, and follows changes from then on.
+    /// Reads the registered bookies and their racks, then watches for changes in the background.
     ///
-    /// `rng` chooses among bookies that are equally good. The task and the connections live on `runtime`.
+    /// `rng` breaks ties between equally suitable bookies. The watch task and the connections run on `runtime`.
     /// # Errors
-    /// The store does not tell.
+    /// The metadata store cannot be read.
     pub async fn follow(
         stores: DirectoryStores,
         config: DirectoryConfig,
@@ -86,7 +88,7 @@ impl RegisteredBookies {
         rng: StdRng,
         runtime: &Handle,
     ) -> Result<RegisteredBookies, MetadataError> {
-        // Before the first look, so that no change is missed between the two.
+        // The watches are set before the first read, so that no change is missed in between.
         let registrations = stores.ledgers.watch(&stores.root.available());
         let racks = stores.racks.watch(RACKS_PATH);
         let remote = RemoteBookies::new(stores.ledgers.clone(), stores.root.clone(), remote, runtime.clone());
@@ -97,7 +99,7 @@ impl RegisteredBookies {
         Ok(RegisteredBookies { remote, directory, follower: runtime.spawn(following) })
     }
 
-    /// Who is registered, as last known.
+    /// Returns the last known list of registered bookies.
     pub fn registered(&self) -> Listing {
         self.directory.state.lock().known.registered().clone()
     }
@@ -148,7 +150,7 @@ impl Bookies for RegisteredBookies {
         Ok(successors.into_iter().next().expect("one position was to be filled"))
     }
 
-    /// Another bookie may come at any time.
+    /// Always `true`, because another bookie may register at any time.
     fn can_replace(&self) -> bool {
         true
     }
@@ -161,7 +163,7 @@ impl Bookies for RegisteredBookies {
         let now = self.directory.began.elapsed();
         let State { known, rng, .. } = &mut *self.directory.state.lock();
         if known.note_failure(now, bookie, rng) {
-            warn!(%bookie, "a bookie fails often: new entries avoid it for a time");
+            warn!(%bookie, "bookie quarantined after repeated failures; new ensembles avoid it for a while");
         }
     }
 
@@ -184,17 +186,19 @@ impl Directory {
         let placed = choose(&mut state, now)?;
         if std::mem::replace(&mut state.adheres, placed.adheres) != placed.adheres {
             let adheres = placed.adheres;
-            info!(adheres, "whether write quorums are as far apart as the placement policy asks for has changed");
+            info!(adheres, "adherence of new ensembles to the placement policy has changed");
         }
         Ok(placed.bookies)
     }
 
-    /// Looks again after every change, and after a pause when the store did not answer. Ends with the store.
+    /// Refreshes the state after every watch event, and after a delay if a read failed. Returns when the store shuts
+    /// down.
     async fn follow(self: Arc<Self>, mut registrations: Watch, mut racks: Watch) {
         let mut is_current = true;
         loop {
             let retry = if is_current { Duration::MAX } else { PAUSE };
-            // Any order is right, as everything is read anew; what the others had to say stays in their queues.
+            // Any branch order is correct because everything is read again; events of the other branches stay in their
+            // queues.
             let event = tokio::select! {
                 event = registrations.next() => event,
                 event = racks.next() => event,
@@ -206,14 +210,14 @@ impl Directory {
             is_current = match self.look().await {
                 Ok(()) => true,
                 Err(error) => {
-                    debug!(%error, "the metadata store does not tell which bookies there are: those last known count");
+                    debug!(%error, "cannot read the list of bookies from the metadata store; using the last known list");
                     false
                 }
             };
         }
     }
 
-    /// A bookie that registers has just started, or takes writes again: what spoke against it is past.
+    /// Clears the failure history of a bookie that registers as writable: it has just started, or accepts writes again.
     fn hear(&self, event: &Event) {
         let Event::Created { path } = event else { return };
         let writable = path.strip_prefix(&*self.stores.root.available()).and_then(|name| name.strip_prefix('/'));
@@ -224,7 +228,8 @@ impl Directory {
 
     async fn look(&self) -> Result<(), MetadataError> {
         let DirectoryStores { ledgers, root, racks } = &self.stores;
-        // A bookie that changes from one list to the other stands in both for a moment; it is not chosen then.
+        // A bookie that switches between writable and read-only is briefly in both lists, and is not chosen during that
+        // time.
         let writable = ledgers.children(&root.available()).await?;
         let read_only = ledgers.children(&root.read_only()).await?;
         let bookies =
@@ -251,11 +256,11 @@ impl Directory {
         match RackMap::parse(&value) {
             Ok(map) => {
                 if !map.not_understood.is_empty() {
-                    warn!(entries = ?map.not_understood, "racks of some bookies in `{RACKS_PATH}` cannot be understood");
+                    warn!(entries = ?map.not_understood, "ignoring malformed bookie entries in the rack configuration at `{RACKS_PATH}`");
                 }
                 state.known.racks_changed(map);
             }
-            Err(error) => warn!(%error, "racks of bookies cannot be understood: those last known count"),
+            Err(error) => warn!(%error, "cannot parse the rack configuration; using the last known racks"),
         }
         state.racks = Some(value);
     }

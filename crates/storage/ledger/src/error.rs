@@ -1,3 +1,5 @@
+//! The error type of ledger operations.
+
 use bookkeeper_proto::ledger_metadata::LedgerMetadataError;
 use bookkeeper_proto::{BookieError, BookieId, EntryError, EntryId, LedgerId, Remedy};
 use metadata::MetadataError;
@@ -5,7 +7,7 @@ use metadata::MetadataError;
 use crate::RecoveryError;
 use crate::bookies::NotEnoughBookies;
 
-/// Why an operation on a ledger did not happen, or is not known to have happened: see [`LedgerError::remedy`].
+/// Why a ledger operation failed or has an unknown outcome. [`LedgerError::remedy`] says what the caller should do.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LedgerError {
     #[error("no ledger {ledger}")]
@@ -14,11 +16,11 @@ pub enum LedgerError {
     Exists { ledger: LedgerId },
     #[error("cannot {doing} `{path}`")]
     Metadata { doing: &'static str, path: String, source: MetadataError },
-    #[error("cannot understand `{path}`")]
+    #[error("cannot parse the ledger metadata at `{path}`")]
     BadMetadata { path: String, source: LedgerMetadataError },
     #[error("password of ledger {ledger} is not the configured one (`managedLedgerPassword`)")]
     WrongPassword { ledger: LedgerId },
-    #[error("ledger {ledger} lies on bookie {bookie}, which cannot be reached from here")]
+    #[error("ledger {ledger} is stored on bookie {bookie}, which cannot be reached from here")]
     UnknownBookie { ledger: LedgerId, bookie: BookieId },
     #[error("no ledger can be created now: the cluster is too small for it, or bookies are down or have a full disk")]
     NotEnoughBookies(#[from] NotEnoughBookies),
@@ -30,23 +32,23 @@ pub enum LedgerError {
     Bookie { doing: &'static str, ledger: LedgerId, bookie: BookieId, source: BookieError },
     #[error("bookie {bookie} returned a wrong entry of ledger {ledger}")]
     BadEntry { ledger: LedgerId, bookie: BookieId, source: EntryError },
-    /// The bookie broke the contract of `BookieAccess::read`: something other than 1 to `wanted` entries came back.
+    /// The bookie broke the contract of `BookieAccess::read`: it returned no entries, or more than `wanted`.
     #[error("bookie {bookie} returned {got} entries of ledger {ledger} when asked for {wanted}")]
     WrongCount { ledger: LedgerId, bookie: BookieId, got: usize, wanted: u64 },
     /// The ledger is fenced but stays open. Retry later.
     #[error("cannot recover ledger {ledger}")]
     Recovery { ledger: LedgerId, source: RecoveryError },
-    /// Somebody else closed the ledger, elsewhere than the caller would have.
+    /// Another client closed the ledger with a different end than the caller requested.
     #[error(
         "ledger {ledger} is closed at entry {found_last_entry} with {found_length} bytes, not at {last_entry} with {length}"
     )]
     ClosedElsewhere { ledger: LedgerId, last_entry: EntryId, length: u64, found_last_entry: EntryId, found_length: u64 },
-    #[error("too many others change `{path}` at the same time")]
+    #[error("too many concurrent updates of `{path}`")]
     Contended { path: String },
     /// Ids below 2^31 are used up.
     #[error("no more ledger ids below 2^31: longer ids (`/ledgers/idgen-long`) are not supported yet")]
     IdsExhausted,
-    #[error("`{path}` is not the name of a ledger's node: refusing to take the listing for complete")]
+    #[error("`{path}` is not a valid ledger node, so the list of ledgers may be incomplete")]
     UnexpectedNode { path: String },
     #[error("`/ledgers` does not exist: this metadata store holds no cluster")]
     NotInitialized,
@@ -55,6 +57,7 @@ pub enum LedgerError {
 }
 
 impl LedgerError {
+    /// Returns what the caller should do next: retry, retry elsewhere, give up, or treat the outcome as unknown.
     pub fn remedy(&self) -> Remedy {
         match self {
             LedgerError::Metadata { source, .. } if source.is_outcome_unknown() => Remedy::OutcomeUnknown,
@@ -78,7 +81,7 @@ impl LedgerError {
         }
     }
 
-    /// Whether what was asked for was there and is gone for good, as far as this answer goes.
+    /// Whether the requested data existed and is permanently lost, as far as this one response shows.
     pub fn is_loss(&self) -> bool {
         match self {
             LedgerError::Bookie { source, .. } => {
@@ -89,7 +92,7 @@ impl LedgerError {
         }
     }
 
-    /// Whether a bookie does not hold what was asked for, and says so for certain.
+    /// Whether a bookie reported with certainty that it does not hold the requested data.
     pub fn proves_absence(&self) -> bool {
         matches!(self, LedgerError::Bookie { source, .. } if source.proves_absence())
     }

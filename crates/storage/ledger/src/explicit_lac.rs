@@ -1,4 +1,4 @@
-//! LACs that travel by themselves.
+//! Explicit LACs, which are sent to bookies without an entry.
 
 use std::sync::Arc;
 
@@ -8,17 +8,17 @@ use bytes::Bytes;
 use crate::BookieAccess;
 use crate::requests::Requests;
 
-/// The LAC of a ledger to which nothing is being added, so that no entry carries it to the bookies.
+/// The LAC of an idle ledger, sent separately because no new entry carries it to the bookies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExplicitLac {
     pub ledger: LedgerId,
     pub key: MasterKey,
     pub lac: EntryId,
-    /// A [`LacBlob`](bookkeeper_proto::wire::LacBlob).
+    /// An encoded [`LacBlob`](bookkeeper_proto::wire::LacBlob).
     pub body: Bytes,
 }
 
-/// An explicit LAC with those who are to hear of it.
+/// An explicit LAC and the bookies to send it to.
 #[derive(Clone, Debug)]
 pub struct LacNews {
     pub(crate) lac: ExplicitLac,
@@ -26,13 +26,14 @@ pub struct LacNews {
 }
 
 impl LacNews {
-    /// Returns when everybody has answered, or failed to: then readers hear of it later, with the next entry or at the ledger's end.
+    /// Sends the LAC and waits until every bookie has answered or failed. After a failure, readers learn the LAC later:
+    /// from the next entry, or when the ledger is closed.
     pub async fn tell(&self) {
         let mut requests = Requests::new();
         self.bookies.iter().for_each(|bookie| requests.push(bookie.write_lac(self.lac.clone())));
         while !requests.is_empty() {
             if let Err(error) = requests.next().await {
-                tracing::debug!(ledger = %self.lac.ledger, lac = %self.lac.lac, %error, "a bookie did not take an explicit LAC");
+                tracing::debug!(ledger = %self.lac.ledger, lac = %self.lac.lac, %error, "cannot write an explicit LAC to a bookie");
             }
         }
     }

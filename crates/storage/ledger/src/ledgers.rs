@@ -1,3 +1,5 @@
+//! [`Ledgers`]: creating, opening, closing, deleting and listing ledgers.
+
 mod following;
 mod reading;
 mod replicas;
@@ -22,39 +24,42 @@ use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
 use crate::placement::Groups;
 use crate::{BookieAccess, LedgerError, LedgerWriter, OnFailure, Quorums, Seats, list, recover};
 
-/// How often a compare-and-set that others win is tried again. Each loss is somebody's progress, so this is plenty.
+/// Maximum attempts of a contended compare-and-set. Every lost attempt means that another client made progress, so this
+/// is plenty.
 pub(crate) const MAX_TRIES: usize = 32;
 
-/// Ledgers whose readers' knowledge is kept; about 200 bytes each.
+/// Maximum number of ledgers whose [`Layout`] is cached, at about 200 bytes each.
 const MAX_CACHED_LAYOUTS: usize = 16_384;
 
-/// How new ledgers are made and old ones are read.
+/// Settings for creating and reading ledgers.
 #[derive(Clone, Debug)]
 pub struct LedgersConfig {
     pub quorums: Quorums,
     pub digest: DigestType,
     pub password: Bytes,
     pub verify: Verify,
-    /// A bookie that fails a writer is replaced only when an entry finds no ack quorum without it.
+    /// Replace a failed bookie only when an entry cannot reach its ack quorum without that bookie.
     pub delays_ensemble_changes: bool,
-    /// All reads of a ledger go to the same bookie as long as it answers, so that reading ahead pays there. Only where each holds all
-    /// entries.
+    /// Send all reads of a ledger to the same bookie as long as it answers, so that its read-ahead is effective.
+    /// Applies only to ledgers in which every bookie holds all entries.
     pub sticky_reads: bool,
-    /// `None`: a bookie that is slow is waited for. Needs a tokio runtime.
+    /// Speculative reads, which need a tokio runtime. With `None`, a reader waits for a slow bookie.
     pub speculation: Option<Speculation>,
 }
 
-/// What is checked about an entry before a reader gets it; that it is the right entry always is.
+/// How an entry is verified before a reader gets it. Its ledger id and entry id are always checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verify {
-    /// Its digest: for bytes that come over a network or from a bookie that does not check its disk.
+    /// Also verify the digest. Use this for bytes from the network, or from a bookie that does not verify what it reads
+    /// from disk.
     Digest,
-    /// Nothing more: for a bookie in this process, which verified the checksum of its record on the same bytes.
+    /// Check only the ids. Use this for a bookie in this process, which has verified its record checksum over the same
+    /// bytes.
     Identity,
 }
 
-/// One bookie for every entry, CRC-32C, an empty password, digests are verified, failed bookies are replaced at once, and readers begin
-/// anywhere and wait.
+/// The defaults are quorums of 1/1/1, CRC-32C, an empty password, digest verification, immediate replacement of failed
+/// bookies, and neither sticky nor speculative reads.
 impl Default for LedgersConfig {
     fn default() -> Self {
         LedgersConfig {
@@ -69,7 +74,7 @@ impl Default for LedgersConfig {
     }
 }
 
-/// All ledgers of a cluster.
+/// The entry point for operations on the ledgers of a cluster.
 pub struct Ledgers {
     store: Arc<dyn MetadataStore>,
     bookies: Arc<dyn Bookies>,
@@ -78,32 +83,33 @@ pub struct Ledgers {
     layouts: Mutex<HashMap<LedgerId, Arc<Layout>>>,
 }
 
-/// A ledger that was just created: its only writer, and the way to its bookies.
+/// A newly created ledger: its only writer, and access to its bookies.
 pub struct NewLedger {
     pub writer: LedgerWriter,
     pub seats: Seats,
 }
 
-/// What was known about a ledger when it was opened.
+/// The state of a ledger at the time it was opened.
 #[derive(Clone, Debug)]
 pub struct LedgerHandle {
     pub ledger: LedgerId,
     pub metadata: LedgerMetadata,
-    /// The last entry that a reader may ask for: the end of a closed ledger, else LAC.
+    /// The last entry that may be read: the end of a closed ledger, or the LAC of an open one.
     pub last_confirmed: EntryId,
 }
 
-/// Where a ledger's entries lie and how they are verified.
+/// Which bookies store a ledger's entries, and how the entries are verified.
 pub(crate) struct Layout {
     pub(crate) quorums: Quorums,
     pub(crate) segments: Vec<Segment>,
     pub(crate) digester: Digester,
     pub(crate) groups: Option<Box<Groups>>,
-    /// The position, modulo the ensemble, of whom sticky reads ask first: who answered last. Ledgers begin at different ones.
+    /// The position, modulo the ensemble size, of the bookie that sticky reads ask first: the one that answered last.
+    /// The initial value differs between ledgers.
     reads_begin_at: AtomicI64,
 }
 
-/// Metadata as read, with what is needed to replace it.
+/// Ledger metadata with the version that a compare-and-set needs.
 pub(crate) struct Versioned {
     pub(crate) metadata: LedgerMetadata,
     version: i64,
@@ -116,23 +122,23 @@ struct Draft {
     metadata: LedgerMetadata,
 }
 
-/// Whose an id is after an attempt to create its ledger.
+/// The owner of a ledger id after an attempt to create the ledger.
 enum Claim {
     Ours,
     Theirs,
-    /// There is no such ledger, but our write may still take effect.
+    /// The ledger does not exist, but this client's write may still take effect.
     Unknown(MetadataError),
 }
 
-/// What became of an attempt to replace a ledger's metadata.
+/// The result of a compare-and-set on a ledger's metadata.
 pub(crate) enum Replaced {
     Yes,
-    /// Another was first, or the outcome is unknown: read again, decide again.
+    /// Another client updated the metadata first, or the outcome is unknown. The caller must read it and decide again.
     ReadAgain(MetadataError),
 }
 
 impl Ledgers {
-    /// Over bookies that are always the same ones; new ledgers lie on the first of them.
+    /// Creates a client for a fixed set of bookies. New ledgers are placed on the first bookies of the list.
     pub fn new(
         store: Arc<dyn MetadataStore>,
         bookies: Vec<(BookieId, Arc<dyn BookieAccess>)>,
@@ -142,7 +148,8 @@ impl Ledgers {
         Ledgers::over(store, Arc::new(FixedBookies(bookies)), config, rng)
     }
 
-    /// `rng` makes the tokens by which a creator recognises its own ledger.
+    /// Creates a client for any implementation of [`Bookies`]. `rng` generates the tokens by which a creator recognizes
+    /// its own ledger.
     pub fn over(
         store: Arc<dyn MetadataStore>,
         bookies: Arc<dyn Bookies>,
@@ -157,12 +164,14 @@ impl Ledgers {
         self.create_on(self.config.quorums, custom).await
     }
 
-    /// The same, on so many bookies. A [`Groups::note`] in `custom` keeps it to those groups.
+    /// Like [`create`](Self::create), with the given quorums. A [`Groups::to_custom_metadata`] pair in `custom`
+    /// restricts the ledger to those isolation groups.
     pub async fn create_on(&self, quorums: Quorums, custom: Vec<(String, Bytes)>) -> Result<NewLedger, LedgerError> {
         let draft = self.draft(quorums, self.config.digest, custom).await?;
         for _ in 0..MAX_TRIES {
             let ledger = self.draw_id().await?;
-            // An id whose ledger may still come is given up: it will be an empty one that nobody knows.
+            // An id with an unknown outcome is abandoned. If that write takes effect later, it leaves an empty,
+            // unreferenced ledger.
             if let Claim::Ours = self.claim(ledger, &draft.metadata).await? {
                 return self.begin(ledger, draft);
             }
@@ -170,11 +179,13 @@ impl Ledgers {
         Err(LedgerError::Contended { path: ID_GENERATOR_PREFIX.to_owned() })
     }
 
-    /// Creates a ledger whose id the caller chooses: one from 0 on that no ledger has ever had, as bookies may still hold entries of
-    /// that one. [`create`](Self::create) draws ids below 2^31.
+    /// Creates a ledger with an id that the caller chooses. The id must be non-negative and never used before, because
+    /// bookies may still hold entries of an earlier ledger with that id. [`create`](Self::create) allocates ids below
+    /// 2^31.
     ///
     /// # Errors
-    /// [`LedgerError::Exists`]. After an unknown outcome the ledger may exist, then or later: better choose another id.
+    /// [`LedgerError::Exists`] if the id is in use. After an unknown outcome the ledger may exist now or appear later,
+    /// so choose another id.
     pub async fn create_as(&self, ledger: LedgerId, custom: Vec<(String, Bytes)>) -> Result<NewLedger, LedgerError> {
         self.create_with(ledger, self.config.digest, custom).await
     }
@@ -193,13 +204,8 @@ impl Ledgers {
         }
     }
 
-    /// Opens a ledger for reading and closes it, if it is not closed, at the highest entry that may have been acknowledged,
-    /// after fencing its bookies.
-    ///
-    /// On return no earlier writer can get another add confirmed (fenced on enough bookies that no ack quorum is left).
-    /// Idempotent; two recoveries may race, and the metadata version decides. Source: BookKeeper protocol, "Ledger recovery".
-    /// # Errors
-    /// [`LedgerError::Recovery`]: too few answered to know the end; the ledger is fenced but stays open. Retry later.
+    /// [`LedgerError::Recovery`]: too few bookies answered to determine the end; the ledger is fenced but stays open.
+    /// Retry later.
     pub async fn open_recover(&self, ledger: LedgerId) -> Result<LedgerHandle, LedgerError> {
         let mut failed = None;
         for _ in 0..MAX_TRIES {
@@ -209,7 +215,8 @@ impl Ledgers {
                 LedgerState::Closed { last_entry, .. } => {
                     return Ok(LedgerHandle { ledger, metadata: found.metadata, last_confirmed: last_entry });
                 }
-                // First of all, so that the writer can no longer change the ensemble whose bookies we are going to ask.
+                // This comes first, so that the writer can no longer change the ensemble that recovery is about to
+                // query.
                 LedgerState::Open => self.move_on(ledger, &found, LedgerState::InRecovery).await?,
                 LedgerState::InRecovery => {
                     let end = recover::find_end(self, ledger, &layout, self.key()).await?;
@@ -236,13 +243,14 @@ impl Ledgers {
         Ok(LedgerHandle { ledger, metadata, last_confirmed })
     }
 
-    /// Ends a ledger with the values of its writer's [`WriterEffect::Seal`](crate::WriterEffect). Idempotent.
+    /// Closes a ledger with the values of its writer's [`WriterEffect::Seal`](crate::WriterEffect). Idempotent.
     ///
-    /// On return the end is durable, and entries behind it will never be seen. Closing a ledger in somebody's recovery is
-    /// fine: that recovery has not ended, and all that was confirmed lies before the writer's LAC.
+    /// On return the end is durable, and entries after it will never be visible. It is safe to close a ledger that
+    /// another client is recovering: that recovery has not finished, and every confirmed entry is covered by the
+    /// writer's LAC.
     /// # Errors
-    /// [`LedgerError::ClosedElsewhere`]: a recovery was first and found another end. If it lies behind `last_entry`, some adds
-    /// of unknown outcome are in the ledger.
+    /// [`LedgerError::ClosedElsewhere`]: a recovery finished first and found a different end. If that end is after
+    /// `last_entry`, some adds with an unknown outcome are in the ledger.
     pub async fn close(&self, ledger: LedgerId, last_entry: EntryId, length: u64) -> Result<(), LedgerError> {
         let end = LedgerState::Closed { last_entry, length };
         let mut failed = None;
@@ -269,47 +277,44 @@ impl Ledgers {
         Err(self.gave_up(ledger, failed))
     }
 
-    /// Deletes a ledger, whether open or closed. Idempotent: no error if there is none.
+    /// Deletes a ledger, whether open or closed. Idempotent: a missing ledger is not an error.
     ///
-    /// On return its metadata is gone for good; bookies give its space back when they collect.
+    /// On return the metadata is permanently deleted. Bookies reclaim the space during garbage collection.
     pub async fn delete(&self, ledger: LedgerId) -> Result<(), LedgerError> {
         let path = ledger_path(ledger);
         match self.store.delete(&path, Expected::Any).await {
             Ok(()) | Err(MetadataError::NotFound { .. }) => {}
-            // Nothing is forgotten before the metadata is certainly gone.
+            // Bookies are notified only after the metadata is certainly deleted.
             Err(source) => return Err(LedgerError::Metadata { doing: "delete", path, source }),
         }
         self.layouts.lock().remove(&ledger);
         for (id, bookie) in self.bookies.listeners() {
             if let Err(error) = bookie.forget(ledger).await {
-                // Not lost: the bookie's own collection finds the ledger missing from the list.
-                tracing::warn!(%ledger, bookie = %id, %error, "bookie did not take note of a deleted ledger");
+                // The bookie's garbage collection will still find that the ledger is no longer listed.
+                tracing::warn!(%ledger, bookie = %id, %error, "cannot notify a bookie of a deleted ledger; its garbage collection will remove the entries");
             }
         }
         Ok(())
     }
 
-    /// All ledgers of the cluster, ascending.
+    /// Lists all ledgers of the cluster in ascending order.
     ///
     /// # Errors
-    /// Whatever keeps the list from being complete: absence from it is a proof for garbage collection. (Ledgers created
-    /// after the call began may be missing.)
+    /// Any failure that could make the list incomplete, because garbage collection treats absence from the list as
+    /// proof of deletion. (Ledgers created after the call began may be missing.)
     pub async fn list(&self) -> Result<Vec<LedgerId>, LedgerError> {
         list::list(&*self.store).await
     }
 
-    /// Whether a new ledger on so many bookies could take entries now.
+    /// Checks whether a new ledger with these quorums could accept entries now.
     ///
     /// # Errors
-    /// [`LedgerError::NotEnoughBookies`]: there are too few, or too many are read-only.
+    /// [`LedgerError::NotEnoughBookies`]: there are too few bookies, or too many are read-only.
     pub fn check_writable(&self, quorums: Quorums) -> Result<(), LedgerError> {
         Ok(self.bookies.check_writable(quorums)?)
     }
 
-    /// What the store says about a ledger; `None` if it does not know it.
-    ///
-    /// # Errors
-    /// [`LedgerError::Metadata`] and [`LedgerError::BadMetadata`].
+    /// Reads the metadata of a ledger; `None` if the ledger does not exist.
     pub async fn metadata(&self, ledger: LedgerId) -> Result<Option<LedgerMetadata>, LedgerError> {
         match self.metadata_of(ledger).await {
             Ok(found) => Ok(Some(found.metadata)),
@@ -318,12 +323,12 @@ impl Ledgers {
         }
     }
 
-    /// The way to a bookie of a ledger.
+    /// Returns access to one of the ledger's bookies.
     pub(crate) async fn reach(&self, ledger: LedgerId, id: &BookieId) -> Result<Arc<dyn BookieAccess>, LedgerError> {
         self.bookies.reach(id).await.ok_or_else(|| LedgerError::UnknownBookie { ledger, bookie: id.clone() })
     }
 
-    /// Of new ledgers for which nothing else is said.
+    /// The default quorums of new ledgers.
     pub fn quorums(&self) -> Quorums {
         self.config.quorums
     }
@@ -332,7 +337,7 @@ impl Ledgers {
         &*self.bookies
     }
 
-    /// A ledger that has everything but an id.
+    /// Chooses the ensemble and builds the metadata of a new ledger, which has no id yet.
     async fn draft(
         &self,
         quorums: Quorums,
@@ -369,7 +374,7 @@ impl Ledgers {
         Ok(NewLedger { writer, seats: Seats::new(ledger, &layout, ensemble) })
     }
 
-    /// Bookies for a new ledger, with the ways to them.
+    /// Chooses the bookies for a new ledger and resolves them.
     async fn choose_ensemble(
         &self,
         quorums: Quorums,
@@ -382,7 +387,7 @@ impl Ledgers {
             for id in self.bookies.choose_in(groups.as_ref(), quorums)? {
                 match self.bookies.reach(&id).await {
                     Some(access) => reached.push((id, access)),
-                    // It went just now; the next choice is another one.
+                    // The bookie has just disappeared; the next attempt chooses another one.
                     None => self.bookies.note_failure(&id),
                 }
             }
@@ -398,8 +403,8 @@ impl Ledgers {
         MasterKey::from_password(&self.config.password)
     }
 
-    /// A number that no ledger ever had, greater than all before: a sequential node that is deleted at once, as the original
-    /// draws them.
+    /// Allocates a ledger id that is greater than all earlier ones. As in BookKeeper, the id comes from a sequential
+    /// node that is deleted immediately.
     ///
     /// # Errors
     /// [`LedgerError::Metadata`] and [`LedgerError::IdsExhausted`].
@@ -408,16 +413,17 @@ impl Ledgers {
         let mode = CreateMode::EphemeralSequential;
         let path = self.store.create(ID_GENERATOR_PREFIX, Bytes::new(), mode).await.map_err(failed)?.path;
         if let Err(error) = self.store.delete(&path, Expected::Any).await {
-            // Ephemeral, so it goes away with this process at the latest.
-            tracing::debug!(path, %error, "cannot delete the node a ledger id was drawn from");
+            // The node is ephemeral, so it disappears with this process at the latest.
+            tracing::debug!(path, %error, "cannot delete the sequential node that allocated a ledger id");
         }
         let id = path.strip_prefix(ID_GENERATOR_PREFIX).and_then(|number| number.parse().ok());
         id.filter(|id| (0..i64::from(i32::MAX)).contains(id)).map(LedgerId).ok_or(LedgerError::IdsExhausted)
     }
 
-    /// Writes a new ledger's metadata.
+    /// Writes the metadata of a new ledger.
     ///
-    /// One write, ever: another one could take effect when the ledger has been used and deleted, and bring it back.
+    /// The write is never retried: a second write could take effect after the ledger has been used and deleted, and
+    /// would recreate it.
     async fn claim(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Result<Claim, LedgerError> {
         let path = ledger_path(ledger);
         match self.store.put(&path, metadata.encode(), Expected::Absent).await {
@@ -447,7 +453,7 @@ impl Ledgers {
         }
     }
 
-    /// Moves a ledger on to `state` if its metadata is still what was found.
+    /// Sets the ledger's state to `state` if its metadata still has the version in `found`.
     async fn move_on(&self, ledger: LedgerId, found: &Versioned, state: LedgerState) -> Result<Replaced, LedgerError> {
         self.replace(ledger, found, &LedgerMetadata { state, ..found.metadata.clone() }).await
     }
@@ -474,7 +480,7 @@ impl Ledgers {
         }
     }
 
-    /// Checks that we may read the ledger, and keeps what it takes.
+    /// Checks the ledger's password and quorums, then caches and returns its layout.
     pub(crate) fn remember(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Result<Arc<Layout>, LedgerError> {
         if metadata.password.as_ref().is_some_and(|password| *password != self.config.password) {
             return Err(LedgerError::WrongPassword { ledger });
@@ -494,7 +500,8 @@ impl Ledgers {
             reads_begin_at: known.map_or(ledger.0, |known| known.reads_begin_at.load(Ordering::Relaxed)).into(),
         });
         if layouts.len() >= MAX_CACHED_LAYOUTS {
-            // Not all: who reads more ledgers than that in turn would never find one. The oldest are the likeliest to be read no more.
+            // Evict only an eighth: clearing the cache would leave no hits for a client that cycles through more
+            // ledgers than fit. The oldest ledgers are the least likely to be read again.
             let mut ids: Vec<LedgerId> = layouts.keys().copied().collect();
             let (oldest, ..) = ids.select_nth_unstable(MAX_CACHED_LAYOUTS / 8);
             oldest.iter().for_each(|ledger| drop(layouts.remove(ledger)));
@@ -532,7 +539,7 @@ impl Ledgers {
                 }
             }
         }
-        // A LAC that is too low hides entries for a while, and that is all it does: one bookie that answered is enough.
+        // A LAC that is too low only hides entries for a while, so the answer of one bookie is enough.
         match failed {
             Some(error) if highest < segment.first_entry => Err(error),
             _ => Ok(highest),

@@ -1,19 +1,35 @@
-//! The BookKeeper client: ledgers, their writers, their recovery, and reading them.
+//! The BookKeeper client: creates, writes, recovers and reads ledgers.
 //!
-//! Lives here: who may add and when an entry counts as written ([`LedgerWriter`]), where a ledger ends whose writer is gone
-//! ([`Recovery`]), who takes over from a bookie that fails, and the slow operations around it all: create, open, close, delete,
-//! read, list ([`Ledgers`]).
-//! Must never know: topics, cursors, managed ledgers, how a bookie stores or a store replicates. A bookie is reached through
-//! [`BookieAccess`] alone, and found through [`Bookies`]; [`remote`] speaks the wire protocol, and [`directory`] knows which
-//! bookies there are and has new ledgers placed on them ([`placement`]). Both need a runtime, and the directory spawns a task;
-//! nothing else here does, or sleeps, but for speculative reads and [`Ledgers::follow`]: any executor can poll these futures.
-//! Read first: [`BookieAccess`], [`LedgerWriter`], [`Ledgers`].
-//! Tests: `writer/tests.rs` and `recovery/tests.rs` (tables over the cores), `tests/` (a scripted bookie and a metadata store
-//! in memory).
+//! [`LedgerWriter`] decides when an entry counts as written and when a failed bookie is replaced. [`Recovery`] finds
+//! the end of a ledger whose writer is gone. [`Ledgers`] has the asynchronous operations: create, open, close, delete,
+//! read and list. Read [`BookieAccess`], [`LedgerWriter`] and [`Ledgers`] first.
 //!
-//! **Invariants.** Entries are confirmed in order, each by `ack_quorum` different bookies, and none after fencing. A ledger's
-//! end is decided once, by compare-and-set on its metadata. Only a proof of absence ends a recovery; a damaged entry, an
-//! unknown state or no answer never does. A listing is complete or an error.
+//! This crate must not depend on topics, cursors or managed ledgers, nor on how a bookie stores entries or a metadata
+//! store replicates. It finds bookies through [`Bookies`] and talks to them only through [`BookieAccess`]. [`remote`]
+//! implements the wire protocol; [`directory`] tracks the registered bookies and places new ledgers on them with
+//! [`placement`]. These two modules need a tokio runtime, and the directory spawns a task. Apart from them, only
+//! speculative reads and [`Ledgers::follow`] need a runtime or sleep; any executor can poll the other futures.
+//!
+//! Tests: `writer/tests.rs` and `recovery/tests.rs` are table tests of the state machines; `tests/` uses scripted and
+//! real bookies with an in-memory metadata store.
+//!
+//! # Invariants
+//!
+//! - Entries are confirmed in order, each by `ack_quorum` different bookies, and none after fencing.
+//! - Once a writer has removed a bookie from its ensemble, acks from that bookie no longer count.
+//! - The end of a ledger is decided once, by compare-and-set on its metadata.
+//! - Only a proof of absence from a fenced bookie ends a recovery; a corrupt entry, an unknown state or a missing
+//!   answer never does.
+//! - A listing of ledgers is either complete or an error.
+//!
+//! # Where to start a change
+//!
+//! - When an entry counts as written, and when a bookie is replaced: `writer`; the metadata update: `ensemble_change`.
+//! - How a ledger is recovered, and what happens to lost entries at its end: `recovery`.
+//! - Which bookie a reader asks, and when it tries the next: `ledgers::replicas` and `ledgers::reading`.
+//! - Which bookies a ledger gets (racks, regions, zones, isolation groups): `placement`.
+//! - Which bookies are known or quarantined, and how their addresses are resolved: `directory`.
+//! - Request matching, timeouts and reconnecting: `remote::pending` and `remote::channel`.
 
 mod access;
 mod bookies;

@@ -1,10 +1,12 @@
+//! Lists the ledgers in the metadata store.
+
 use bookkeeper_proto::layout::LEDGERS_ROOT;
 use bookkeeper_proto::{Accepted, LedgerId, LedgerTreeWalk, UnexpectedNode};
 use metadata::{MetadataError, MetadataStore};
 
 use crate::LedgerError;
 
-/// All ledgers under the root, ascending; an error rather than a list with a hole in it.
+/// Lists all ledgers under the root in ascending order. Fails rather than return an incomplete list.
 pub(crate) async fn list(store: &dyn MetadataStore) -> Result<Vec<LedgerId>, LedgerError> {
     if !store.exists(LEDGERS_ROOT).await.map_err(|source| cannot_list(LEDGERS_ROOT, source))? {
         return Err(LedgerError::NotInitialized);

@@ -1,3 +1,5 @@
+//! [`OpenLedger`]: a simple driver for writing one ledger from one task.
+
 use std::sync::Arc;
 
 use bookkeeper_proto::{AddDone, AddSink, DigestType, EntryId, LedgerId};
@@ -9,29 +11,30 @@ use crate::{
     WriterEvent,
 };
 
-/// A new ledger that one task writes: the shell around a [`LedgerWriter`] for those who write a ledger now and then.
+/// A new ledger that one task writes. This is the driver of a [`LedgerWriter`] for callers that write a ledger only
+/// occasionally.
 ///
-/// Dropped before [`close`](Self::close) has returned, it leaves an open ledger behind, which anybody may recover.
+/// Dropping it before [`close`](Self::close) has returned leaves an open ledger behind, which any client may recover.
 pub struct OpenLedger<'a> {
     ledgers: &'a Ledgers,
     writer: LedgerWriter,
     seats: Seats,
     sink: Arc<dyn AddSink>,
-    /// At most one for each bookie and entry under way: whoever adds bounds them.
+    /// Results of adds: at most one per bookie and pending entry, so the caller bounds this queue by limiting its adds.
     ends: mpsc::UnboundedReceiver<AddDone>,
     effects: Vec<WriterEffect>,
-    /// For which successors are to be found.
+    /// The failed positions that need replacement bookies.
     vacancies: Option<Vacancies>,
-    /// To be told to the bookies.
+    /// An explicit LAC that has not been sent to the bookies yet.
     lac_news: Option<LacNews>,
     failed: Option<AddError>,
     end: Option<(EntryId, u64)>,
 }
 
-/// Why a ledger does not hold all that was added.
+/// Why a ledger does not contain all entries that were added.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum WriteError {
-    /// The ledger is closed behind what was confirmed, unless somebody else recovers it.
+    /// An add failed. The ledger is closed after the last confirmed entry, unless another client is recovering it.
     #[error(transparent)]
     Add(#[from] AddError),
     #[error(transparent)]
@@ -44,7 +47,7 @@ impl Ledgers {
         Ok(OpenLedger::new(self, self.create(custom).await?))
     }
 
-    /// The same with an id of the caller's choice, as in [`create_as`](Self::create_as).
+    /// Like [`write`](Self::write), with an id that the caller chooses as in [`create_as`](Self::create_as).
     pub async fn write_as(
         &self,
         ledger: LedgerId,
@@ -53,7 +56,8 @@ impl Ledgers {
         Ok(OpenLedger::new(self, self.create_as(ledger, custom).await?))
     }
 
-    /// The same for readers who expect this digest, whatever is configured.
+    /// Like [`write_as`](Self::write_as), with `digest` instead of the configured digest type, for readers that expect
+    /// it.
     pub async fn write_with(
         &self,
         ledger: LedgerId,
@@ -85,20 +89,20 @@ impl<'a> OpenLedger<'a> {
         self.writer.ledger()
     }
 
-    /// Adds that are neither confirmed nor failed.
+    /// Number of adds that are neither confirmed nor failed.
     pub fn pending(&self) -> usize {
         self.writer.pending()
     }
 
-    /// Up to here every entry is written for ever.
+    /// The LAC: every entry up to this one is durably written.
     pub fn last_confirmed(&self) -> EntryId {
         self.writer.last_confirmed()
     }
 
-    /// Sends an entry on its way.
+    /// Sends an entry to the bookies and returns its id without waiting for confirmation.
     ///
     /// # Errors
-    /// [`NotOpen`]: an add before it failed; [`close`](Self::close) tells why.
+    /// [`NotOpen`]: an earlier add failed; [`close`](Self::close) returns the cause.
     pub fn add(&mut self, payload: Bytes) -> Result<EntryId, NotOpen> {
         let payload_crc = crc32c::crc32c(&payload);
         let entry = self.writer.add(NewAdd { prefix: b"", payload, payload_crc, owner: 0 }, &mut self.effects)?;
@@ -106,8 +110,8 @@ impl<'a> OpenLedger<'a> {
         Ok(entry)
     }
 
-    /// Waits until a bookie has answered, or was replaced. Nothing is lost when it is dropped half-way. To be called only while
-    /// adds are pending.
+    /// Waits until a bookie has answered or an ensemble change has finished. Cancel-safe. Call this only while adds are
+    /// pending.
     pub async fn progress(&mut self) {
         let event = match &self.vacancies {
             Some(vacancies) => {
@@ -120,7 +124,8 @@ impl<'a> OpenLedger<'a> {
         self.tell(event);
     }
 
-    /// Lets readers elsewhere know of all that is confirmed. Else they hear of an entry with the next one.
+    /// Sends an explicit LAC, so that readers in other processes see all confirmed entries. Otherwise they learn of an
+    /// entry only when the next one is written.
     pub async fn tell_lac(&mut self) {
         self.tell(WriterEvent::TellLac);
         if let Some(news) = self.lac_news.take() {
@@ -128,7 +133,8 @@ impl<'a> OpenLedger<'a> {
         }
     }
 
-    /// Waits for what is pending, and closes the ledger behind it. The last entry; [`EntryId::NONE`]: there is none.
+    /// Waits for the pending adds and closes the ledger after them. Returns the last entry, or [`EntryId::NONE`] if the
+    /// ledger is empty.
     pub async fn close(mut self) -> Result<EntryId, WriteError> {
         self.tell(WriterEvent::Close);
         while self.end.is_none() && !self.writer.is_fenced() {
@@ -161,13 +167,13 @@ impl<'a> OpenLedger<'a> {
     }
 }
 
-/// Brings the ends of adds to the task that writes.
+/// Forwards the results of adds to the writing task.
 struct Ends(mpsc::UnboundedSender<AddDone>);
 
 impl AddSink for Ends {
     fn added(&self, done: Vec<AddDone>) {
         for one in done {
-            // Who does not wait any more needs no answer.
+            // The send fails only if the writing task no longer waits for results.
             let _ = self.0.send(one);
         }
     }

@@ -1,11 +1,12 @@
-//! Which bookies a ledger is put on, so that the loss of a rack or of a region does not take all copies of an entry.
+//! Chooses the bookies of a ledger so that losing a rack or a region does not lose all replicas of an entry.
 //!
-//! Pure decisions: who can be chosen comes in, who is chosen goes out, and chance comes from a generator. A [`Policy`] says how
-//! far apart the bookies of a write quorum should stand, a [`Location`] where each stands ([`Racks`] reads it from what operators
-//! have written). `search` finds bookies that satisfy both.
+//! This module does no I/O: candidates go in, chosen bookies come out, and randomness comes from the caller's
+//! generator. A [`Policy`] says how widely the bookies of a write quorum should be spread. A [`Location`] says where a
+//! bookie is; [`Racks`] reads it from the operator's rack configuration. `search` finds bookies that satisfy the
+//! policy.
 //!
-//! **Invariants.** No bookie stands in an ensemble twice. If the wanted racks and regions can be covered by every write quorum, they
-//! are.
+//! **Invariants.** No bookie appears in an ensemble twice. If every write quorum can cover the required racks and
+//! regions, the chosen ensemble does.
 
 mod groups;
 mod location;
@@ -29,51 +30,52 @@ pub use self::racks::{RACKS_PATH, RackMap, RackMapError, Racks};
 use self::search::{Free, Opening, Ring, Search};
 use crate::{NotEnoughBookies, Quorums};
 
-/// What a choice of bookies depends on.
+/// The inputs for choosing bookies.
 #[derive(Clone, Copy, Debug)]
 pub struct Placement<'a> {
     pub policy: &'a Policy,
     pub quorums: Quorums,
-    /// The bookies that take entries.
+    /// The writable bookies.
     pub candidates: &'a [Candidate<'a>],
-    /// Those among them that are not taken, whatever happens.
+    /// Candidates that must never be chosen.
     pub excluded: &'a BTreeSet<BookieId>,
-    /// Where the writer is, if that is known: the first bookie of a new ensemble is sought there.
+    /// The writer's location, if known. It is the preferred location for the first bookie of a new ensemble.
     pub own: Option<&'a Location>,
 }
 
+/// A writable bookie and its location.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate<'a> {
     pub bookie: &'a BookieId,
     pub at: &'a Location,
-    /// It failed often of late, and is taken only when the others are not enough.
+    /// The bookie failed often recently, and is chosen only if the other candidates are not enough.
     pub is_quarantined: bool,
 }
 
-/// How far apart the bookies of an ensemble stand, by a policy.
+/// How well an ensemble adheres to a placement policy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Adherence {
     /// Some write quorum covers less than the policy's minimum.
     Fails,
-    /// The minimum, but not all that the policy would like to have.
+    /// Every write quorum covers the policy's minimum, but some cover less than the policy desires.
     Softly,
     Strictly,
 }
 
-/// Who was chosen.
+/// The bookies that were chosen.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placed {
     pub bookies: Vec<BookieId>,
-    /// Each write quorum of the ensemble covers as many racks, regions or zones as the policy asks for.
+    /// Whether each write quorum of the ensemble covers as many racks, regions or zones as the policy requires.
     pub adheres: bool,
 }
 
 impl Placement<'_> {
-    /// Bookies for a new ledger, in the order of its ensemble.
+    /// Chooses the bookies for a new ledger, in ensemble order.
     ///
     /// # Errors
-    /// Also when there are bookies enough, but an enforced minimum would be missed: `available` is how many could be placed before it
-    /// was.
+    /// There are too few bookies, or an enforced minimum cannot be met. In the second case, `available` is the number
+    /// of bookies that could be placed without violating the minimum.
     pub fn new_ensemble(&self, rng: &mut impl Rng) -> Result<Placed, NotEnoughBookies> {
         let size = self.quorums.ensemble();
         let own = self.own.map(|at| self.policy.site(at));
@@ -82,12 +84,12 @@ impl Placement<'_> {
         self.fill(&Ring::new(vec![None; size], self.quorums.write()), &openings, self.candidates.to_vec(), rng)
     }
 
-    /// Who takes over a position of an ensemble, at best in the rack of the bookie that was there. `ensemble`: its bookies, and where
-    /// they stand or stood.
+    /// Chooses a replacement bookie for `position`, preferably in the rack of the bookie that it replaces. `ensemble`
+    /// lists the current bookies with their last known locations.
     ///
-    /// The former bookie comes back only when there is no other way.
+    /// The former bookie is chosen again only if there is no alternative.
     /// # Errors
-    /// As for a new ensemble; write quorums without the position do not count.
+    /// As for [`Self::new_ensemble`], except that only write quorums that contain `position` are checked.
     pub fn successor(
         &self,
         ensemble: &[(&BookieId, &Location)],
@@ -97,10 +99,10 @@ impl Placement<'_> {
         self.successors(ensemble, &[position], rng)
     }
 
-    /// The same for several positions at once; the bookies are in the order of `positions`.
+    /// Like [`Self::replacement`], for several positions at once. The bookies are returned in the order of `positions`.
     ///
     /// # Errors
-    /// As for one. With fewer positions it may succeed.
+    /// As for [`Self::replacement`]. A call with fewer positions may succeed.
     pub fn successors(
         &self,
         ensemble: &[(&BookieId, &Location)],
@@ -117,14 +119,14 @@ impl Placement<'_> {
         self.fill(&Ring::new(sites, self.quorums.write()), &openings, candidates, rng)
     }
 
-    /// Bookies that take over positions, as few as possible, so that the ensemble adheres to the policy; none if it does already, or
-    /// if no way was found.
+    /// Returns as few replacements as possible that make the ensemble adhere to the policy. The result is empty if the
+    /// ensemble already adheres or no solution was found.
     pub fn improve(&self, ensemble: &[(&BookieId, &Location)], rng: &mut impl Rng) -> Vec<(usize, BookieId)> {
         let at: Vec<&Location> = ensemble.iter().map(|(_, at)| *at).collect();
         if self.policy.adherence(self.quorums.write(), &at) != Adherence::Fails {
             return Vec::new();
         }
-        // Whoever is in it stays where he is, or goes: nobody changes places.
+        // A member either keeps its position or leaves the ensemble; it never moves to another position.
         let members = ensemble.iter().map(|(member, _)| (*member).clone());
         let excluded = &members.chain(self.excluded.iter().cloned()).collect();
         let placement = Placement { excluded, ..*self };
@@ -158,7 +160,7 @@ impl Placement<'_> {
             turn,
         });
         let free: Vec<_> = free.collect();
-        // As in the original, it is worse to take a bookie that fails than to leave the entries in one rack.
+        // As in BookKeeper, choosing a quarantined bookie is worse than leaving the entries in one rack.
         self.fill_from(&free[..healthy], ring, openings)
             .or_else(|error| if healthy < free.len() { self.fill_from(&free, ring, openings) } else { Err(error) })
     }

@@ -1,4 +1,4 @@
-//! Feeds a [`Recovery`] with what bookies answer.
+//! The driver of [`Recovery`]: sends its requests to the bookies and feeds it the responses.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,15 +13,15 @@ use crate::requests::Requests;
 use crate::succession::change_ensemble;
 use crate::{BookieAccess, Chain, LedgerError, Ledgers, Recovery, RecoveryEffect, RecoveryEvent};
 
-/// Where a ledger ends.
+/// The end of a ledger, as found by recovery.
 pub(crate) struct End {
     pub(crate) last_entry: EntryId,
     pub(crate) length: u64,
-    /// Where its entries lie now: bookies that failed may have been replaced.
+    /// The ledger's segments after recovery, which may have replaced failed bookies.
     pub(crate) segments: Vec<Segment>,
 }
 
-/// Finds the end. The bookies are fenced then, and every entry up to there is on an ack quorum.
+/// Runs the recovery of a ledger. On success the bookies are fenced, and every entry up to the end is on an ack quorum.
 pub(crate) async fn find_end(
     ledgers: &Ledgers,
     ledger: LedgerId,
@@ -74,7 +74,7 @@ pub(crate) async fn find_end(
                 }
                 RecoveryEffect::Lost { entry, source } => {
                     let error = Chain(&source);
-                    tracing::error!(%ledger, %entry, %error, "an entry at the end of a ledger is lost: it keeps its place there, and cannot be read");
+                    tracing::error!(%ledger, %entry, %error, "recovery found a lost entry at the end of a ledger; the entry keeps its id but cannot be read");
                 }
                 RecoveryEffect::Close { last_entry, length } => return Ok(End { last_entry, length, segments }),
                 RecoveryEffect::Fail(source) => return Err(LedgerError::Recovery { ledger, source }),
@@ -104,7 +104,7 @@ async fn read_one(
         fence_one(ledgers, id, ledger, key).await?;
     }
     let entries = find(ledgers, ledger, id).await?.read(ledger, entry, entry, usize::MAX).await?;
-    // Nothing at all is against the contract, hence no proof of absence.
+    // An empty result breaks the contract of `read`, so it is not a proof of absence.
     entries.into_iter().next().ok_or_else(|| BookieError::UnknownLedgerState { ledger, detail: "empty answer".into() })
 }
 
@@ -113,19 +113,19 @@ async fn add_one(ledgers: &Ledgers, id: &BookieId, op: AddOp) -> Result<(), Book
     let (sender, receiver) = oneshot::channel();
     let sink: Arc<dyn AddSink> = Arc::new(OneAdd(Mutex::new(Some(sender))));
     find(ledgers, ledger, id).await?.add(op, &sink);
-    // The bookie may drop its side without a word, but not if it is we who keep the sender alive.
+    // If the bookie drops its reference without answering, the receiver notices only if this reference is gone too.
     drop(sink);
     receiver.await.unwrap_or(Err(BookieError::Gone { ledger }))
 }
 
-/// Waits for the end of a single add.
+/// Receives the result of a single add.
 struct OneAdd(Mutex<Option<oneshot::Sender<Result<(), BookieError>>>>);
 
 impl AddSink for OneAdd {
     fn added(&self, done: Vec<AddDone>) {
         let sender = self.0.lock().take();
         if let (Some(sender), Some(done)) = (sender, done.into_iter().next()) {
-            // A recovery that was dropped does not care any more.
+            // The send fails only if the recovery was cancelled.
             let _ = sender.send(done.result.map(drop));
         }
     }

@@ -1,3 +1,5 @@
+//! The state machine of ledger recovery. Its driver is in `recover`.
+
 use bookkeeper_proto::{
     AddOp, BookieError, Digester, EntryBuf, EntryError, EntryId, EntryView, Fenced, LedgerId, MasterKey, Seat,
 };
@@ -8,26 +10,26 @@ use crate::Quorums;
 #[cfg(test)]
 mod tests;
 
-/// Finds out where a ledger ends whose writer is gone, so that nothing that may have been acknowledged is lost.
+/// Finds the end of a ledger whose writer is gone, so that nothing that may have been acknowledged is lost.
 ///
-/// It fences the bookies of the last ensemble until no ack quorum is left that a writer could still win, takes the highest
-/// LAC they know, and reads forward from there. An entry that a bookie still holds is given to those of its write set that have
-/// not returned it (with the recovery flag, since they are fenced); the ledger ends before the first entry that can never have been
-/// acknowledged: more than `write - ack` bookies of its write set prove that they do not hold it. Anything else a bookie may
-/// answer proves nothing: then recovery fails, and may be tried again.
+/// Recovery fences the bookies of the last ensemble until the writer can no longer reach an ack quorum, takes the
+/// highest LAC that they know, and reads forward from there. An entry that one bookie still holds is written to the
+/// bookies of its write set that have not returned it (with the recovery flag, since they are fenced). The ledger ends
+/// before the first entry that can never have been acknowledged: more than `write - ack` bookies of its write set prove
+/// that they do not hold it. Any other response proves nothing; recovery then fails and may be retried.
 ///
-/// It would fail for ever where all that held an entry have lost it. Such an entry stays in the ledger, so that its readers learn of it
-/// and its id is not taken for free. Where it cannot be said whether, and how many, entries were lost behind the last one, a single one
-/// stands for them.
+/// That rule alone would fail forever if all bookies that held an entry have lost it. Such an entry stays in the
+/// ledger, so that readers learn of the loss and its id is not considered unused. If it is unknown whether, or how
+/// many, entries were lost after the last one, a single lost entry represents them.
 ///
-/// As soon as the answers suffice nobody else's is waited for: a bookie that hangs, or whose machine is gone, would else cost a time
-/// limit for each entry.
+/// Recovery proceeds as soon as it has enough responses. Otherwise a bookie that hangs, or whose machine is gone, would
+/// cost one timeout per entry.
 ///
-/// Where too few bookies take an entry, others replace those that do not, from that entry on. They are written to, never asked:
-/// the writer knew nothing of them.
+/// If too few bookies accept an entry, those that failed are replaced from that entry on. Replacement bookies are
+/// written to but never read, because the writer did not know them.
 ///
-/// Entries are given on as they are, byte for byte, so that all replicas stay equal.
-/// Source: BookKeeper protocol, "Ledger recovery".
+/// Entries are copied byte for byte, so that all replicas stay identical. Source: BookKeeper protocol, "Ledger
+/// recovery".
 pub struct Recovery {
     ledger: LedgerId,
     key: MasterKey,
@@ -36,33 +38,35 @@ pub struct Recovery {
     stage: Stage,
     /// The highest entry known to be in the ledger.
     last: EntryId,
-    /// Whether that one may never have been there.
+    /// Whether entry `last` may never have existed.
     is_in_doubt: bool,
-    /// An entry and the ledger's length up to it, from a header with a valid digest.
+    /// An entry and the ledger's length up to that entry, taken from a header with a valid digest.
     measured: (EntryId, u64),
-    /// By position: whether it is certain that the bookie takes no more adds of the writer.
+    /// For each position, whether the bookie is known to refuse further adds from the writer.
     is_fenced: Vec<bool>,
-    /// By position: whether another bookie takes what is written from here on, so that what this one holds does not count.
+    /// For each position, whether the bookie was replaced, so that the entries it holds no longer count towards an ack
+    /// quorum.
     is_replaced: Vec<bool>,
 }
 
 enum Stage {
-    /// One answer per bookie of the last ensemble.
+    /// Fencing the last ensemble. Holds one answer per bookie.
     Fencing(Vec<Answer>),
-    /// Asks the whole write set for the entry after the last one; an answer per bookie of the ensemble.
+    /// Reading the entry after `last` from its whole write set. Holds one answer per bookie of the ensemble.
     Reading(Vec<Answer>),
-    /// Gives an entry to the bookies of its write set that have not returned it.
+    /// Writing an entry to the bookies of its write set that have not returned it.
     Rewriting {
         found: EntryView,
         answers: Vec<Answer>,
     },
-    /// Too few of them took it; looks for a successor for this one.
+    /// Too few bookies accepted the entry; waiting for a replacement for `bookie`.
     Replacing {
         found: EntryView,
         answers: Vec<Answer>,
         bookie: usize,
     },
-    /// Nothing lies behind the last entry, whose header is needed for the length. If it is lost, that of the entry before it.
+    /// The end is known; reading the last entry, whose header has the ledger's length. If that entry is lost, the one
+    /// before it is read.
     Measuring {
         entry: EntryId,
         answers: Vec<Answer>,
@@ -73,17 +77,18 @@ enum Stage {
 #[derive(Clone)]
 enum Answer {
     None,
-    /// Is fenced.
+    /// The bookie is fenced.
     Fenced,
-    /// Holds the entry.
+    /// The bookie holds the entry.
     Holds(EntryView),
-    /// Proves that it does not hold the entry, and being fenced never will.
+    /// The bookie proved that it does not hold the entry and, being fenced, never will.
     Lacks(RecoveryError),
     Failed(RecoveryError),
-    /// Takes no entry, and nobody takes its place.
+    /// The bookie did not accept the entry, and no replacement was found.
     Deserted(RecoveryError),
 }
 
+/// The result of a [`RecoveryEffect`]. `bookie` is a position in the ensemble.
 #[derive(Clone, Debug)]
 pub enum RecoveryEvent {
     Fenced {
@@ -100,13 +105,15 @@ pub enum RecoveryEvent {
         entry: EntryId,
         result: Result<(), BookieError>,
     },
-    /// The answer to [`RecoveryEffect::Replace`]: whether somebody else takes the adds for that position from now on.
+    /// The result of [`RecoveryEffect::Replace`]: whether a replacement bookie receives the adds for that position from
+    /// now on.
     Replaced {
         bookie: usize,
         is_found: bool,
     },
 }
 
+/// An action that the driver of a [`Recovery`] must perform. `bookie` is a position in the ensemble.
 #[derive(Clone, Debug)]
 pub enum RecoveryEffect {
     Fence {
@@ -116,11 +123,12 @@ pub enum RecoveryEffect {
     Read {
         bookie: usize,
         entry: EntryId,
-        /// Fence the bookie first; an error of that is the answer. An entry that it lacks could be acknowledged later else.
+        /// If set, fence the bookie with this key first, and report a failure to fence as the result of the read. An
+        /// unfenced bookie that lacks the entry could still acknowledge it later.
         fence: Option<MasterKey>,
     },
-    /// Find a successor that holds the entries from this one on. [`RecoveryEffect::Add`] goes to it then, reads and fences still
-    /// go to the bookie that the writer knew.
+    /// Find a replacement bookie for the entries from `entry` on. [`RecoveryEffect::Add`] then goes to the replacement;
+    /// reads and fences still go to the bookie that the writer knew.
     Replace {
         bookie: usize,
         entry: EntryId,
@@ -129,12 +137,12 @@ pub enum RecoveryEffect {
         bookie: usize,
         op: AddOp,
     },
-    /// Tell that this entry of the ledger is lost, or may be.
+    /// Report that this entry of the ledger is lost, or may be.
     Lost {
         entry: EntryId,
         source: RecoveryError,
     },
-    /// Close the ledger by compare-and-set; if somebody else has closed it, theirs counts.
+    /// Close the ledger by compare-and-set. If another client has already closed it, that client's result stands.
     Close {
         last_entry: EntryId,
         length: u64,
@@ -142,7 +150,7 @@ pub enum RecoveryEffect {
     Fail(RecoveryError),
 }
 
-/// Why the end of a ledger could not be found. The ledger is fenced, as far as its bookies answered, but stays open.
+/// Why the end of a ledger could not be found. The bookies that answered are fenced, but the ledger stays open.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecoveryError {
     #[error("bookie {bookie} of the ensemble cannot be fenced")]
@@ -151,7 +159,7 @@ pub enum RecoveryError {
     Read { bookie: usize, entry: EntryId, source: BookieError },
     #[error("bookie {bookie} of the ensemble returned a wrong entry")]
     BadEntry { bookie: usize, source: EntryError },
-    #[error("bookie {bookie} of the ensemble does not take recovered entry {entry}")]
+    #[error("bookie {bookie} of the ensemble did not accept recovered entry {entry}")]
     Rewrite { bookie: usize, entry: EntryId, source: BookieError },
 }
 
@@ -173,7 +181,7 @@ impl Recovery {
             digester,
             quorums,
             stage: Stage::Fencing(vec![Answer::None; quorums.ensemble()]),
-            // An ensemble changes behind the LAC, so all before its first entry is confirmed.
+            // A new ensemble starts right after the LAC, so every entry before the last segment is confirmed.
             last: last_segment_at.previous(),
             is_in_doubt: false,
             measured: (EntryId::NONE, 0),
@@ -182,6 +190,8 @@ impl Recovery {
         }
     }
 
+    /// Advances the recovery and appends the resulting effects to `out`. Responses to requests of an earlier stage are
+    /// ignored.
     pub fn on_event(&mut self, event: RecoveryEvent, out: &mut Vec<RecoveryEffect>) {
         match (&mut self.stage, event) {
             (Stage::Fencing(answers), RecoveryEvent::Fenced { bookie, result }) => {
@@ -209,7 +219,7 @@ impl Recovery {
             }
             (Stage::Reading(answers), RecoveryEvent::Read { bookie, entry, result }) if entry == self.last.next() => {
                 let answer = check_read(self.ledger, &self.digester, bookie, entry, result);
-                // Whoever answered was fenced before.
+                // A bookie that answered the read was fenced before it.
                 self.is_fenced[bookie] |= matches!(answer, Answer::Holds(_) | Answer::Lacks(_));
                 if let Answer::Holds(found) = answer {
                     return self.rewrite(found, bookie, out);
@@ -223,7 +233,7 @@ impl Recovery {
                     let source = first_failure(answers);
                     match loss_in(answers) {
                         Loss::None => self.finish(RecoveryEffect::Fail(source), out),
-                        // Said of the entry before, too.
+                        // The previous entry was in doubt too, and already represents the possible loss.
                         Loss::Possible if self.is_in_doubt => self.end(out),
                         loss => {
                             out.push(RecoveryEffect::Lost { entry, source });
@@ -234,7 +244,8 @@ impl Recovery {
                     }
                 }
             }
-            // Asked before the entry was found elsewhere: it need not take it to hold it.
+            // A late response to the read: a bookie that already holds the entry counts even if it does not accept the
+            // add.
             (Stage::Rewriting { found, answers }, RecoveryEvent::Read { bookie, entry, result })
                 if entry == found.header.entry && !self.is_replaced[bookie] =>
             {
@@ -289,7 +300,7 @@ impl Recovery {
                     }
                 }
             }
-            // Answers that come after the decision they were asked for.
+            // These responses arrive after the decision for which they were requested.
             (
                 Stage::Fencing(_)
                 | Stage::Reading(_)
@@ -311,7 +322,7 @@ impl Recovery {
         self.read(entry, out);
     }
 
-    /// One bookie has returned the entry.
+    /// Starts writing an entry that `holder` returned to the rest of its write set.
     fn rewrite(&mut self, found: EntryView, holder: usize, out: &mut Vec<RecoveryEffect>) {
         let mut answers = vec![Answer::None; self.quorums.ensemble()];
         if !self.is_replaced[holder] {
@@ -323,7 +334,8 @@ impl Recovery {
         self.rewritten(found, answers, out);
     }
 
-    /// Goes on if an ack quorum holds the entry, and else when it is known who does not take it.
+    /// Advances if an ack quorum holds the entry. Otherwise waits for all responses, then replaces a failed bookie or
+    /// fails.
     fn rewritten(&mut self, found: EntryView, answers: Vec<Answer>, out: &mut Vec<RecoveryEffect>) {
         let entry = found.header.entry;
         let mut write_set = self.quorums.write_set(entry);
@@ -341,7 +353,7 @@ impl Recovery {
         }
     }
 
-    /// Takes an entry into the ledger and goes on behind it.
+    /// Accepts an entry as part of the ledger and reads the next one.
     fn advance(&mut self, found: &EntryView, out: &mut Vec<RecoveryEffect>) {
         assert_eq!(found.header.entry, self.last.next(), "recovery of ledger {} leaves a gap", self.ledger);
         self.last = found.header.entry;
@@ -350,12 +362,12 @@ impl Recovery {
         self.read_next(out);
     }
 
-    /// Nothing can lie behind the last entry.
+    /// Finishes the recovery once it is certain that no entry follows `last`.
     fn end(&mut self, out: &mut Vec<RecoveryEffect>) {
         self.measure(self.last, out);
     }
 
-    /// Finds out how long the ledger is up to this entry, behind which nothing can be read.
+    /// Determines the ledger's length up to `entry`, the last entry that may be readable.
     fn measure(&mut self, entry: EntryId, out: &mut Vec<RecoveryEffect>) {
         let length = match entry {
             // A bookie may hold a later entry, whose predecessor was refused; an empty ledger has no entry to measure.
@@ -369,7 +381,7 @@ impl Recovery {
         self.finish(RecoveryEffect::Close { last_entry: self.last, length }, out);
     }
 
-    /// Asks the whole write set.
+    /// Reads the entry from its whole write set.
     fn read(&self, entry: EntryId, out: &mut Vec<RecoveryEffect>) {
         for bookie in self.quorums.write_set(entry) {
             let fence = (!self.is_fenced[bookie]).then_some(self.key);
@@ -402,8 +414,8 @@ impl Answer {
     }
 }
 
-/// Whether no ack quorum is left among the bookies that are not fenced: each window of `write` bookies has fewer than `ack`
-/// of them. (A bookie that does not know the ledger is not fenced by saying so.)
+/// Whether no ack quorum is left among the unfenced bookies: every window of `write` bookies has fewer than `ack` of
+/// them. (A bookie that merely reports an unknown ledger is not fenced.)
 fn is_covered(answers: &[Answer], quorums: Quorums) -> bool {
     (0..quorums.ensemble()).all(|start| {
         let window = quorums.write_set(EntryId(start as i64));
@@ -411,7 +423,7 @@ fn is_covered(answers: &[Answer], quorums: Quorums) -> bool {
     })
 }
 
-/// The LAC a fenced bookie knows, and id and ledger length of its last entry.
+/// Verifies a fence response. Returns the bookie's LAC, and the id and ledger length of its last entry.
 fn check_fenced(
     ledger: LedgerId,
     digester: &Digester,
@@ -450,12 +462,12 @@ fn check_read(
     }
 }
 
-/// Whether an entry that nobody returns was lost.
+/// Whether an entry that no bookie returned was lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Loss {
-    /// Not as far as is known: somebody may still have it.
+    /// No loss is known: a bookie may still have the entry.
     None,
-    /// It may have been there; nobody will ever know better.
+    /// The entry may have existed, and this can never be determined.
     Possible,
     Certain,
 }
@@ -476,7 +488,7 @@ fn loss_in(answers: &[Answer]) -> Loss {
     loss
 }
 
-/// The error to report when the answers did not suffice: a failure tells more than an absence.
+/// Picks the error to report when the responses were not sufficient. A failure is preferred to an absence.
 fn first_failure(answers: &[Answer]) -> RecoveryError {
     let failed = answers.iter().find_map(|answer| match answer {
         Answer::Failed(error) | Answer::Deserted(error) => Some(error),
@@ -486,5 +498,5 @@ fn first_failure(answers: &[Answer]) -> RecoveryError {
         Answer::Lacks(error) => Some(error),
         Answer::None | Answer::Fenced | Answer::Holds(_) | Answer::Failed(_) | Answer::Deserted(_) => None,
     });
-    failed.or(lacks).cloned().expect("answers that do not suffice hold at least one that is no")
+    failed.or(lacks).cloned().expect("insufficient responses include at least one failure or absence")
 }

@@ -1,3 +1,5 @@
+//! A set of concurrent requests whose results are taken in the order of completion.
+
 use std::pin::Pin;
 use std::task::Poll;
 
@@ -6,13 +8,14 @@ use futures_util::stream::FuturesUnordered;
 
 type Request<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// So many are polled each time, so that any executor will do: mostly there are hardly more than bookies.
+/// Number of newest requests that are polled on every wake-up, which works with any executor. Usually there are hardly
+/// more requests than bookies.
 const POLLED: usize = 64;
 
-/// Requests of one operation that are under way. Dropped with it.
+/// The in-flight requests of one operation. Dropping the set cancels them.
 pub(crate) struct Requests<'a, T> {
     newest: Vec<Request<'a, T>>,
-    /// Polled when they are woken: a bookie that hangs owes a recovery two for each entry.
+    /// Older requests, polled only when they are woken. During recovery, a bookie that hangs accumulates two per entry.
     older: Option<FuturesUnordered<Request<'a, T>>>,
 }
 
@@ -32,9 +35,9 @@ impl<'a, T> Requests<'a, T> {
         self.newest.is_empty() && self.older.as_ref().is_none_or(FuturesUnordered::is_empty)
     }
 
-    /// The next answer. Nothing is lost when it is dropped half-way.
+    /// Waits for the next result. Cancel-safe.
     pub(crate) async fn next(&mut self) -> T {
-        assert!(!self.is_empty(), "an operation waits for nothing");
+        assert!(!self.is_empty(), "an operation waits although no request is in flight");
         std::future::poll_fn(|context| {
             if let Some(Poll::Ready(Some(answer))) = self.older.as_mut().map(|older| older.poll_next_unpin(context)) {
                 return Poll::Ready(answer);

@@ -1,4 +1,7 @@
-//! Who holds a ledger that is being written, by seat.
+//! Maps the ensemble slots of a ledger that is being written to bookies.
+//!
+//! A position is an index in the ensemble. A slot identifies one bookie's tenure at a position: a replacement gets a
+//! new slot, so that late responses from its predecessor are not attributed to it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,19 +12,21 @@ use crate::ledgers::Layout;
 use crate::placement::Groups;
 use crate::{BookieAccess, EnsembleChange, ExplicitLac, LacNews, Quorums, WriterEvent};
 
-/// The bookies that are, or were, in the ensemble of a ledger that is being written, with the way to each.
+/// The current and former bookies in the ensemble of a ledger that is being written, with access to each.
 pub struct Seats {
     ledger: LedgerId,
     quorums: Quorums,
-    /// Here, so that looking for successors in vain asks the metadata store nothing: every ledger does so while a bookie is down.
+    /// The ledger's isolation groups. They are kept here so that an unsuccessful search for replacements, which every
+    /// ledger repeats while a bookie is down, does not read the metadata store.
     groups: Option<Box<Groups>>,
-    /// By seat.
+    /// The bookie of each slot.
     taken: Vec<(BookieId, Arc<dyn BookieAccess>)>,
-    /// By position in the ensemble.
+    /// The current slot of each position in the ensemble.
     ensemble: Vec<Seat>,
 }
 
-/// What it takes to find successors for bookies that failed: see [`Ledgers::replace_bookies`](crate::Ledgers::replace_bookies).
+/// The failed positions of an ensemble, with everything that
+/// [`Ledgers::replace_bookies`](crate::Ledgers::replace_bookies) needs to replace them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Vacancies {
     pub(crate) ledger: LedgerId,
@@ -29,22 +34,23 @@ pub struct Vacancies {
     pub(crate) groups: Option<Box<Groups>>,
     pub(crate) first_entry: EntryId,
     pub(crate) positions: Vec<usize>,
-    /// As it is now, the failed ones included.
+    /// The current ensemble, including the failed bookies.
     pub(crate) ensemble: Vec<BookieId>,
-    /// Who is not to come back at once.
+    /// Bookies that have just failed and must not be chosen in this attempt.
     pub(crate) avoided: BTreeSet<BookieId>,
 }
 
-/// What came of looking for successors.
+/// The result of an attempt to replace failed bookies.
 #[derive(Clone, Debug)]
 pub enum Succession {
-    /// Those who take over, as the ledger's metadata say. Perhaps none, or for some positions only.
+    /// The replacements, which are recorded in the ledger's metadata. The list may be empty or cover only some
+    /// positions.
     Found(Vec<Successor>),
-    /// Somebody else recovers the ledger, or has closed or deleted it.
+    /// Another client is recovering the ledger, or has closed or deleted it.
     Superseded,
 }
 
-/// A bookie that takes over a position.
+/// A bookie that replaces a failed one at a position of the ensemble.
 #[derive(Clone, Debug)]
 pub struct Successor {
     pub position: usize,
@@ -53,33 +59,33 @@ pub struct Successor {
 }
 
 impl Seats {
-    /// In the order of the first ensemble.
+    /// `bookies` is the ledger's first ensemble, in order.
     pub(crate) fn new(ledger: LedgerId, layout: &Layout, bookies: Vec<(BookieId, Arc<dyn BookieAccess>)>) -> Seats {
         let (quorums, groups) = (layout.quorums, layout.groups.clone());
         Seats { ledger, quorums, groups, ensemble: (0..bookies.len() as u32).map(Seat).collect(), taken: bookies }
     }
 
-    /// Where an add for that seat goes.
+    /// Returns access to the bookie in a slot.
     pub fn at(&self, seat: Seat) -> &Arc<dyn BookieAccess> {
         &self.taken[seat.0 as usize].1
     }
 
-    /// The name of who sits there.
+    /// Returns the id of the bookie in a slot.
     pub fn bookie(&self, seat: Seat) -> &BookieId {
         &self.taken[seat.0 as usize].0
     }
 
-    /// Who sits there now, by position.
+    /// The current slot of each position in the ensemble.
     pub fn ensemble(&self) -> &[Seat] {
         &self.ensemble
     }
 
-    /// An explicit LAC for all who sit there now.
+    /// Addresses an explicit LAC to all bookies of the current ensemble.
     pub fn lac_news(&self, lac: ExplicitLac) -> LacNews {
         LacNews { lac, bookies: self.ensemble.iter().map(|seat| self.at(*seat).clone()).collect() }
     }
 
-    /// The same question with names.
+    /// Translates the writer's request for an ensemble change from positions to bookie ids.
     pub fn vacancies(&self, change: &EnsembleChange) -> Vacancies {
         let ensemble: Vec<BookieId> = self.ensemble.iter().map(|seat| self.bookie(*seat).clone()).collect();
         let failed = change.positions.iter().map(|position| ensemble[*position].clone());
@@ -94,7 +100,7 @@ impl Seats {
         }
     }
 
-    /// Gives the successors their seats: what the ledger's writer has to hear.
+    /// Assigns slots to the replacement bookies, and returns the event to pass to the ledger's writer.
     pub fn take(&mut self, succession: Succession) -> WriterEvent {
         let Succession::Found(successors) = succession else { return WriterEvent::Superseded };
         let mut taken = Vec::with_capacity(successors.len());

@@ -1,4 +1,4 @@
-//! Successors for bookies that fail, chosen and written into the metadata of the ledger.
+//! Ensemble changes: chooses replacements for failed bookies and records them in the ledger's metadata.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,13 @@ use crate::placement::Groups;
 use crate::{LedgerError, Ledgers, Quorums, Succession, Successor, Vacancies};
 
 impl Ledgers {
-    /// Finds successors for the bookies that failed a ledger's writer, and names them in the metadata: they hold the entries from
-    /// [`EnsembleChange::first_entry`](crate::EnsembleChange) on. For the writer of the ledger only, one call at a time; it may
-    /// be dropped half-way and made again.
+    /// Chooses replacements for the bookies that failed a ledger's writer, and records in the metadata that they hold
+    /// the entries from [`EnsembleChange::first_entry`](crate::EnsembleChange) on. Only the ledger's writer may call
+    /// this, one call at a time. The call may be cancelled and repeated.
     ///
-    /// Where nobody is found, or the metadata cannot be written, the positions stay vacant. A write whose outcome is unknown
-    /// does no harm then: the writer counts no ack of a vacant position, whoever stands there.
+    /// A position stays vacant if no replacement is found or the metadata cannot be written. A metadata write with an
+    /// unknown outcome is harmless, because the writer counts no ack for a vacant position, whichever bookie the
+    /// metadata names.
     pub async fn replace_bookies(&self, vacancies: &Vacancies) -> Succession {
         let &Vacancies { ledger, quorums, first_entry, ref groups, ref ensemble, ref avoided, ref positions } =
             vacancies;
@@ -41,13 +42,13 @@ impl Ledgers {
             }
             Ok(false) => Succession::Superseded,
             Err(error) => {
-                tracing::warn!(%ledger, %error, "the successor of a bookie cannot be named in the metadata");
+                tracing::warn!(%ledger, %error, "cannot record a replacement bookie in the ledger metadata");
                 Succession::Found(Vec::new())
             }
         }
     }
 
-    /// Somebody who can be reached, for one position.
+    /// Chooses a replacement bookie for one position, skipping bookies whose address cannot be resolved.
     pub(crate) async fn successor(
         &self,
         ledger: LedgerId,
@@ -60,7 +61,7 @@ impl Ledgers {
             let bookie = match self.bookies().replace_in(groups, quorums, ensemble, position, &avoided) {
                 Ok(bookie) => bookie,
                 Err(error) => {
-                    tracing::debug!(%ledger, failed = %ensemble[position], %error, "nobody can take over from a bookie");
+                    tracing::debug!(%ledger, failed = %ensemble[position], %error, "no replacement is available for a failed bookie");
                     return None;
                 }
             };
@@ -71,7 +72,7 @@ impl Ledgers {
         }
     }
 
-    /// `false`: the ledger is not its writer's any more.
+    /// Writes the new ensemble to the metadata. Returns `false` if the ledger is no longer open, or was deleted.
     async fn write_ensemble(
         &self,
         ledger: LedgerId,
@@ -92,8 +93,8 @@ impl Ledgers {
             if metadata.last_segment().bookies != ensemble {
                 change_ensemble(&mut metadata.segments, first_entry, ensemble);
             }
-            // Written even if a bookie only comes back to its own place: an earlier write whose outcome is unknown, and which named
-            // somebody else, can no longer take effect then.
+            // The metadata is written even if a bookie only returns to its own position. This invalidates any earlier
+            // write with an unknown outcome that named another bookie.
             match self.replace(ledger, &found, &metadata).await? {
                 Replaced::Yes => {
                     self.remember(ledger, &metadata)?;
@@ -106,9 +107,9 @@ impl Ledgers {
     }
 }
 
-/// Other bookies hold the entries from `first_entry` on.
+/// Records that `bookies` hold the entries from `first_entry` on.
 pub(crate) fn change_ensemble(segments: &mut Vec<Segment>, first_entry: EntryId, bookies: &[BookieId]) {
-    // What begins there, or behind it, holds nothing that is confirmed.
+    // A segment that starts at or after `first_entry` holds no confirmed entry.
     segments.retain(|segment| segment.first_entry < first_entry);
     segments.push(Segment { first_entry, bookies: bookies.to_vec() });
 }

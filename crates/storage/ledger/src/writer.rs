@@ -1,3 +1,5 @@
+//! The state machine that writes one ledger, and its quorum sizes.
+
 use std::collections::VecDeque;
 
 use bookkeeper_proto::wire::LacBlob;
@@ -14,7 +16,7 @@ mod members;
 #[cfg(test)]
 mod tests;
 
-/// How many bookies hold a ledger, and how many of them each entry.
+/// A ledger's ensemble size, write quorum and ack quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quorums {
     ensemble: u32,
@@ -29,18 +31,22 @@ impl Quorums {
         valid.then_some(Quorums { ensemble, write, ack })
     }
 
+    /// Reads the quorums from a ledger's metadata; `None` if they are invalid.
     pub fn of(metadata: &LedgerMetadata) -> Option<Quorums> {
         Quorums::new(metadata.ensemble_size, metadata.write_quorum, metadata.ack_quorum)
     }
 
+    /// Number of bookies over which the ledger's entries are spread.
     pub fn ensemble(self) -> usize {
         self.ensemble as usize
     }
 
+    /// Number of bookies to which each entry is sent.
     pub fn write(self) -> usize {
         self.write as usize
     }
 
+    /// Number of bookies that must acknowledge an entry before it is confirmed.
     pub fn ack(self) -> usize {
         self.ack as usize
     }
@@ -54,18 +60,18 @@ impl Quorums {
 
 /// Decides when an entry of one ledger counts as written.
 ///
-/// Entries get their ids in the order of [`add`](Self::add), are sent to their write set, and are confirmed in that order,
-/// each by `ack` different bookies, none after fencing or after a failure. The last confirmed id (LAC) rides in every entry's
-/// header, so that readers and recovery learn it.
+/// Entries get their ids in the order of [`add`](Self::add), are sent to their write set, and are confirmed in that
+/// order, each by `ack` different bookies, and none after fencing or after the writer has failed. Every entry's header
+/// carries the last confirmed id (LAC), so that readers and recovery learn it.
 ///
-/// A bookie that fails leaves its place vacant, at once or when it has to ([`OnFailure`]), and counts for nothing from then on. The
-/// writer asks for a successor, which gets every entry that is not confirmed yet; until the metadata name it nothing is confirmed, so
-/// that it misses nothing of its part of the ledger. If there is nobody, the others go on as long as each entry finds its ack quorum.
+/// When a bookie fails, its position becomes vacant, either immediately or when necessary ([`OnFailure`]), and its acks
+/// no longer count. The writer requests a replacement bookie, which receives every unconfirmed entry. Nothing is
+/// confirmed until the metadata names the replacement, so that the replacement misses no entry of its segment. Without
+/// a replacement, the remaining bookies continue as long as every entry can reach its ack quorum.
 ///
-/// Else the writer ends: it asks to be sealed at its LAC. Adds that failed have an unknown outcome until
-/// [`Ledgers::close`](crate::Ledgers::close) returned for the effect [`WriterEffect::Seal`]; from then on they are certainly
-/// not in the ledger and may be added to another one.
-/// Source: BookKeeper protocol, "Ensemble change".
+/// Otherwise the writer ends and asks for the ledger to be closed at its LAC. Failed adds have an unknown outcome until
+/// [`Ledgers::close`](crate::Ledgers::close) has returned for the effect [`WriterEffect::Seal`]. After that they are
+/// certainly not in the ledger and may be added to another one. Source: BookKeeper protocol, "Ensemble change".
 pub struct LedgerWriter {
     ledger: LedgerId,
     key: MasterKey,
@@ -74,40 +80,40 @@ pub struct LedgerWriter {
     on_failure: OnFailure,
     state: State,
     members: Members,
-    /// What the last bookie that failed said, or the one whose answer ended the writer.
+    /// The most recent bookie error, or the error that ended the writer.
     cause: Option<Box<BookieError>>,
-    /// Sent and not yet confirmed, in the order of their ids.
+    /// Adds that were sent but are not confirmed yet, in the order of their ids.
     pending: VecDeque<PendingAdd>,
     next_entry: EntryId,
     /// Payload bytes up to the last entry sent.
     sent_length: u64,
     last_confirmed: EntryId,
-    /// The LAC that bookies have been sent, with an entry or by itself.
+    /// The latest LAC sent to the bookies, in an entry or as an explicit LAC.
     told_lac: EntryId,
     /// Payload bytes up to the last entry confirmed.
     confirmed_length: u64,
 }
 
-/// What a bookie's failure leads to.
+/// What the writer does when a bookie fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OnFailure {
-    /// The ledger ends behind what is confirmed: there is no other bookie.
+    /// End the ledger after the last confirmed entry, because there is no other bookie.
     Seal,
-    /// A successor is asked for.
+    /// Request a replacement bookie immediately.
     Replace,
-    /// The bookie keeps its place until an entry finds no ack quorum without it, or it takes no writes any more: a short failure leaves
-    /// a few entries with fewer replicas, and the ensemble as it was (`delayEnsembleChange`).
+    /// Keep the bookie until an entry cannot reach its ack quorum without it, or until it is read-only
+    /// (`delayEnsembleChange`). A short failure leaves a few entries with fewer replicas, and the ensemble unchanged.
     ReplaceWhenNeeded,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Open,
-    /// Takes no more adds and waits for the pending ones, to seal the ledger behind them.
+    /// The writer accepts no more adds, and seals the ledger once the pending ones are confirmed.
     Closing,
-    /// Has asked to be sealed, after `Closing` or after a failure.
+    /// The writer has emitted `Seal`, after `Closing` or after a failure.
     Sealing,
-    /// Somebody else recovers the ledger and decides where it ends.
+    /// Another client is recovering the ledger and decides where it ends.
     Fenced,
 }
 
@@ -115,9 +121,9 @@ struct PendingAdd {
     entry: EntryId,
     /// One bit per position in the ensemble: a bookie that answers twice is one ack.
     acked_by: u64,
-    /// The same for bookies that have failed it and kept their place.
+    /// One bit per position whose bookie failed this add but stayed in the ensemble.
     failed_by: u64,
-    /// For successors; `None` if there will be none.
+    /// A copy to send to replacement bookies; `None` if this writer never replaces bookies.
     again: Option<EntryBuf>,
     length_after: u64,
     owner: u64,
@@ -125,38 +131,40 @@ struct PendingAdd {
     stored: Bytes,
 }
 
-/// What is to be added. The ledger's entry holds `prefix ++ payload`.
+/// An entry to add. Its content in the ledger is `prefix` followed by `payload`.
 pub struct NewAdd<'a> {
     pub prefix: &'a [u8],
     pub payload: Bytes,
     /// CRC-32C of `payload`.
     pub payload_crc: u32,
-    /// Comes back in the effects about this entry, and in the bookie's `AddDone`.
+    /// An opaque value that is returned in the effects for this entry and in the bookie's `AddDone`.
     pub owner: u64,
 }
 
+/// An input of [`LedgerWriter::on_event`].
 #[derive(Clone, Debug)]
 pub enum WriterEvent {
-    /// A bookie answered.
+    /// A bookie answered an add.
     Added { seat: Seat, entry: EntryId, result: Result<Bytes, BookieError> },
-    /// The answer to [`WriterEffect::ChangeEnsemble`]: who took over which position, durable in the ledger's metadata. Positions
-    /// that are not named stay vacant.
+    /// The result of [`WriterEffect::ChangeEnsemble`]: the new slot of each replaced position, already durable in the
+    /// ledger's metadata. Positions that are not listed stay vacant.
     EnsembleChanged { successors: Vec<(usize, Seat)> },
-    /// The other answer: the metadata say that somebody else recovers or has closed the ledger.
+    /// [`WriterEffect::ChangeEnsemble`] failed because another client is recovering the ledger or has closed it.
     Superseded,
-    /// Some time has passed: there may be successors for vacant positions now.
+    /// Some time has passed, so replacements for vacant positions may be available now.
     Retry,
-    /// Readers shall know of all that is confirmed, though no entry follows.
+    /// Send an explicit LAC, so that readers see all confirmed entries even though no entry follows.
     TellLac,
-    /// The ledger shall end after what is pending.
+    /// Close the ledger after the pending adds.
     Close,
 }
 
+/// An action that the driver of a [`LedgerWriter`] must perform, or a result that it must report.
 #[derive(Clone, Debug)]
 pub enum WriterEffect {
-    /// Send the add to the bookie in its seat.
+    /// Send the add to the bookie in the slot that the add names.
     Send(AddOp),
-    /// The entry is written: it will be there for every reader of the ledger, for ever. `bytes` is the whole entry.
+    /// The entry is durably written and will be visible to every reader of the ledger. `bytes` is the whole entry.
     Confirmed {
         entry: EntryId,
         owner: u64,
@@ -167,18 +175,19 @@ pub enum WriterEffect {
         owner: u64,
         error: AddError,
     },
-    /// Find successors and put them into the metadata. One at a time.
+    /// Find replacement bookies and record them in the metadata. Only one ensemble change is outstanding at a time.
     ChangeEnsemble(EnsembleChange),
-    /// Send this to all bookies of the ensemble. Nobody waits for their answers.
+    /// Send this explicit LAC to all bookies of the ensemble. The writer does not wait for their responses.
     TellLac(ExplicitLac),
-    /// Nothing will be added or confirmed any more: close the ledger with these values. Comes once, after all else.
+    /// Nothing more will be added or confirmed: close the ledger with these values. Emitted once, after all other
+    /// effects.
     Seal {
         last_entry: EntryId,
         length: u64,
     },
 }
 
-/// Takes a writer's effects, in their order.
+/// Receives a writer's effects in order.
 pub trait WriterEffects {
     fn push(&mut self, effect: WriterEffect);
 }
@@ -195,27 +204,28 @@ impl From<AddDone> for WriterEvent {
     }
 }
 
-/// Positions in the ensemble that need another bookie from an entry on.
+/// A request to replace the bookies at `positions` from `first_entry` on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EnsembleChange {
     pub first_entry: EntryId,
     pub positions: Vec<usize>,
-    /// Then those who just failed are no successors.
+    /// On the first try, the bookies that just failed are excluded as replacements.
     pub is_first_try: bool,
 }
 
-/// Why an add was not confirmed. It may be in the ledger nevertheless.
+/// Why an add was not confirmed. The entry may nevertheless be in the ledger.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AddError {
-    /// Another owner recovers the ledger; its recovery decides.
+    /// Another owner is recovering the ledger, and that recovery decides whether the entry is part of it.
     #[error("ledger {ledger} was fenced by a new owner while entry {entry} was being added")]
     Fenced { ledger: LedgerId, entry: EntryId },
-    /// Closing the ledger at the writer's LAC decides.
+    /// A bookie failed. Closing the ledger at the writer's LAC decides the outcome.
     #[error("outcome of adding entry {entry} to ledger {ledger} is unknown: a bookie failed")]
     OutcomeUnknown { ledger: LedgerId, entry: EntryId, source: BookieError },
 }
 
 impl AddError {
+    /// Returns what the caller should do next, which is always to treat the outcome as unknown.
     pub fn remedy(&self) -> Remedy {
         match self {
             AddError::Fenced { .. } | AddError::OutcomeUnknown { .. } => Remedy::OutcomeUnknown,
@@ -223,7 +233,7 @@ impl AddError {
     }
 }
 
-/// An add that was never sent.
+/// The add was never sent, because the writer is no longer open.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("ledger {ledger} takes no more entries from this writer")]
 pub struct NotOpen {
@@ -231,7 +241,7 @@ pub struct NotOpen {
 }
 
 impl LedgerWriter {
-    /// The writer of a ledger that was just created and has no entry yet.
+    /// Creates the writer of a new, empty ledger.
     pub fn new(
         ledger: LedgerId,
         quorums: Quorums,
@@ -266,7 +276,7 @@ impl LedgerWriter {
         self.next_entry
     }
 
-    /// LAC: up to here every entry is confirmed. [`EntryId::NONE`] at first.
+    /// The LAC: every entry up to this one is confirmed. Initially [`EntryId::NONE`].
     pub fn last_confirmed(&self) -> EntryId {
         self.last_confirmed
     }
@@ -281,37 +291,38 @@ impl LedgerWriter {
         self.sent_length
     }
 
+    /// Number of adds that were sent but are not confirmed yet.
     pub fn pending(&self) -> usize {
         self.pending.len()
     }
 
+    /// Whether the writer still accepts adds.
     pub fn is_open(&self) -> bool {
         self.state == State::Open
     }
 
+    /// Whether another client has taken over the ledger to recover it.
     pub fn is_fenced(&self) -> bool {
         self.state == State::Fenced
     }
 
-    /// Why the writer ended before it was closed; `None`: it did not.
+    /// The error that ended the writer, or `None` if it is still running or was closed normally.
     pub fn failure(&self) -> Option<&BookieError> {
         self.cause.as_deref().filter(|_| matches!(self.state, State::Sealing | State::Fenced))
     }
 
-    /// Gives back room that is kept for adds to come.
+    /// Releases the capacity that is reserved for future adds.
     pub fn shrink(&mut self) {
         self.pending.shrink_to_fit();
     }
 
-    /// Whether entries are written to fewer bookies than they should be: [`WriterEvent::Retry`] is due now and then.
+    /// Whether a position is vacant, so that entries get fewer replicas than configured. The driver should then send
+    /// [`WriterEvent::Retry`] periodically.
     pub fn has_vacancies(&self) -> bool {
         self.members.has_vacancies()
     }
 
-    /// Gives an entry its id and sends it to its write set.
-    ///
-    /// # Errors
-    /// [`NotOpen`]: nothing was sent; the entry belongs into another ledger.
+    /// [`NotOpen`]: nothing was sent, and the entry must go to another ledger.
     pub fn add(&mut self, add: NewAdd<'_>, out: &mut impl WriterEffects) -> Result<EntryId, NotOpen> {
         if self.state != State::Open {
             return Err(NotOpen { ledger: self.ledger });
@@ -329,7 +340,7 @@ impl LedgerWriter {
         };
         let bytes = EntryBuf::new(&header, &self.digester, add.prefix, add.payload, add.payload_crc);
         if self.pending.is_empty() {
-            // Of many ledgers most never have more under way.
+            // There may be many ledgers, and most never have more than one add in flight.
             self.pending.reserve_exact(1);
         }
         self.pending.push_back(PendingAdd {
@@ -344,7 +355,8 @@ impl LedgerWriter {
 
         let (ledger, key, owner) = (self.ledger, self.key, add.owner);
         let mut seats = self.quorums.write_set(entry).filter_map(|position| self.members.seat_at(position));
-        // None at all: successors are on their way, and get it from what is pending.
+        // If the whole write set is vacant, an ensemble change is in progress and the replacements get the entry from
+        // `pending`.
         if let Some(first) = seats.next() {
             let op = AddOp { ledger, entry, key, recovery: false, bytes, owner, seat: first };
             seats.for_each(|seat| out.push(WriterEffect::Send(AddOp { seat, ..op.clone() })));
@@ -353,6 +365,8 @@ impl LedgerWriter {
         Ok(entry)
     }
 
+    /// Applies an event and pushes the resulting effects to `out`. Events are ignored once the writer is sealing or
+    /// fenced.
     pub fn on_event(&mut self, event: WriterEvent, out: &mut impl WriterEffects) {
         match (self.state, event) {
             (State::Open | State::Closing, WriterEvent::Added { seat, entry, result: Ok(stored) }) => {
@@ -361,17 +375,17 @@ impl LedgerWriter {
                     self.confirm(out);
                 }
             }
-            // Also from a bookie that was replaced: whoever fenced it is about to fence the others.
+            // This also applies to a bookie that was replaced: the client that fenced it is about to fence the others.
             (State::Open | State::Closing, WriterEvent::Added { result: Err(BookieError::Fenced { .. }), .. })
             | (State::Open | State::Closing, WriterEvent::Superseded) => {
                 self.state = State::Fenced;
-                // Their fate is up to the new owner's recovery: "outcome unknown", never "not written".
+                // The new owner's recovery decides about pending adds: their outcome is "unknown", never "not written".
                 let ledger = self.ledger;
                 self.cause = Some(Box::new(BookieError::Fenced { ledger }));
                 self.fail_pending(|entry| AddError::Fenced { ledger, entry }, out);
             }
             (State::Open | State::Closing, WriterEvent::Added { seat, entry, result: Err(error) }) => {
-                // Its place is vacant, or somebody else's, already.
+                // Ignore a bookie whose position is already vacant or has a replacement.
                 let Some(position) = self.members.position_of(seat) else { return };
                 if self.on_failure == OnFailure::Seal || error.remedy() == Remedy::GiveUp {
                     return self.end(error, out);
@@ -391,7 +405,8 @@ impl LedgerWriter {
                     self.members.take_over(position, seat);
                     self.send_pending(position, seat, out);
                 }
-                // Entries that counted on those who left may need those, too, who had failed them.
+                // An entry that relied on the removed bookies may now need replacements for those that failed it
+                // earlier.
                 let needed = self.pending.iter().map(|add| self.needed(add)).fold(0, |all, some| all | some);
                 self.vacate(needed);
                 let failed_meanwhile = self.members.end_change();
@@ -412,9 +427,10 @@ impl LedgerWriter {
             }
             (State::Open, WriterEvent::Close) if self.pending.is_empty() => self.close(out),
             (State::Open, WriterEvent::Close) => self.state = State::Closing,
-            // Asked already, or nothing left to close.
+            // Closing was already requested, or nothing is left to close.
             (State::Closing | State::Sealing | State::Fenced, WriterEvent::Close) => {}
-            // The end is decided, or decided by others who may already be past these entries: a late answer proves nothing.
+            // The end is decided, possibly by a recovery that is already past these entries, so a late response proves
+            // nothing.
             (
                 State::Sealing | State::Fenced,
                 WriterEvent::Added { .. }
@@ -426,7 +442,7 @@ impl LedgerWriter {
         }
     }
 
-    /// Notes an ack. Those for confirmed entries, and from bookies outside of the write set, count for nothing.
+    /// Records an ack. Acks for confirmed entries, and from bookies outside the write set, are ignored.
     fn acked(&mut self, position: usize, entry: EntryId, stored: Bytes) {
         if let Some(place) = self.place_of(entry)
             && self.quorums.write_set(entry).any(|member| member == position)
@@ -439,7 +455,7 @@ impl LedgerWriter {
         }
     }
 
-    /// Notes that a bookie lacks an entry. Returns the positions that have to be filled anew because of that.
+    /// Records that a bookie failed to store an entry. Returns the positions that must be replaced as a result.
     fn failed(&mut self, position: usize, entry: EntryId, error: &BookieError) -> u64 {
         let Some(place) = self.place_of(entry) else { return 0 };
         self.pending[place].failed_by |= 1 << position;
@@ -447,13 +463,14 @@ impl LedgerWriter {
         if matches!(error, BookieError::ReadOnly { .. }) { add.failed_by } else { self.needed(add) }
     }
 
-    /// Where an entry stands among the pending ones. They have no gaps: it is the distance from the first one.
+    /// Returns the index of an entry in `pending`. Pending entries have no gaps, so the index is the distance from the
+    /// first one.
     fn place_of(&self, entry: EntryId) -> Option<usize> {
         let place = usize::try_from(entry.0 - self.last_confirmed.next().0).ok();
         place.filter(|place| *place < self.pending.len())
     }
 
-    /// Who has failed an entry that finds no ack quorum without them.
+    /// Returns the positions that failed `add` if it cannot reach its ack quorum without them, and otherwise 0.
     fn needed(&self, add: &PendingAdd) -> u64 {
         let may_ack =
             |position: &usize| add.failed_by & 1 << position == 0 && self.members.seat_at(*position).is_some();
@@ -463,16 +480,18 @@ impl LedgerWriter {
 
     fn vacate(&mut self, positions: u64) {
         self.members.vacate(positions);
-        // What they took is durable there, but from here on the metadata may name other bookies instead.
+        // The acked entries are durable on those bookies, but from now on the metadata may name other bookies instead.
         for add in &mut self.pending {
             add.acked_by &= !positions;
             add.failed_by &= !positions;
         }
     }
 
-    /// Confirms what is complete. Readers trust everything up to LAC, so a complete entry still waits for those before it.
+    /// Confirms the entries that have their ack quorum. Readers trust everything up to the LAC, so a complete entry
+    /// still waits for those before it.
     fn confirm(&mut self, out: &mut impl WriterEffects) {
-        // A successor's part of the ledger begins behind the LAC of when it was asked for, and is complete only if it gets all.
+        // A replacement's segment starts after the LAC at the time of the request, and the replacement must receive all
+        // of it.
         if self.members.is_changing() {
             return;
         }
@@ -498,7 +517,7 @@ impl LedgerWriter {
     fn send_pending(&self, position: usize, seat: Seat, out: &mut impl WriterEffects) {
         for add in &self.pending {
             if self.quorums.write_set(add.entry).any(|member| member == position) {
-                let bytes = add.again.clone().expect("kept where bookies are replaced");
+                let bytes = add.again.clone().expect("a writer that replaces bookies keeps a copy of each pending entry");
                 let (ledger, key) = (self.ledger, self.key);
                 let op = AddOp { ledger, entry: add.entry, key, recovery: false, bytes, owner: add.owner, seat };
                 out.push(WriterEffect::Send(op));
@@ -511,7 +530,7 @@ impl LedgerWriter {
         ExplicitLac { ledger, key, lac, body: LacBlob { ledger, lac }.encode(&self.digester) }
     }
 
-    /// Everything is confirmed.
+    /// Seals the ledger after all adds have been confirmed.
     fn close(&mut self, out: &mut impl WriterEffects) {
         self.state = State::Sealing;
         self.cause = None;

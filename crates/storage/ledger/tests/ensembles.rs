@@ -1,5 +1,5 @@
-//! Bookies that fail or hang while a ledger is written, recovered and read, over scripted ones and, but for speculative reads, without
-//! any runtime.
+//! Tests with scripted bookies that fail or hang while a ledger is written, recovered and read. Only the test of
+//! speculative reads uses a runtime.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 use std::collections::BTreeSet;
@@ -45,7 +45,7 @@ impl Cluster {
         self.bookies[bookie].fail_all(BookieError::Gone { ledger: LedgerId(0) });
     }
 
-    /// Adds, and looks for successors whenever they are wanted.
+    /// Adds an entry and performs every ensemble change that the writer requests.
     fn add(&self, writing: &mut Writing, payload: &'static [u8]) {
         assert!(writing.add(payload), "the writer has ended: {:?}", writing.failed);
         writing.deliver_all();
@@ -117,7 +117,7 @@ fn a_ledger_keeps_the_quorums_it_was_made_with() {
     assert_eq!((metadata.ensemble_size, metadata.write_quorum, metadata.ack_quorum), (3, 3, 2));
     let refused = run(cluster.ledgers.create_on(Quorums::new(5, 3, 2).unwrap(), vec![])).err().unwrap();
     let source = std::error::Error::source(&refused).unwrap().to_string();
-    assert_eq!(source, "5 bookies are needed, and only 4 take entries");
+    assert_eq!(source, "5 bookies are needed, but only 4 are writable");
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn an_entry_that_needs_a_successor_waits_for_it() {
     assert!(writing.add(b"b"));
     writing.deliver_all();
     assert_eq!(writing.confirmed, [EntryId(0)]);
-    // The metadata are written, and nobody hears of it; the next try finds out.
+    // The metadata write succeeds but its response is lost; the retry detects that.
     cluster.store.lose_answer_once("put", "/ledgers/00");
     let vacancies = writing.vacancies.take().unwrap();
     writing.succeed(run(cluster.ledgers.replace_bookies(&vacancies)));
@@ -138,7 +138,7 @@ fn an_entry_that_needs_a_successor_waits_for_it() {
     assert_eq!(writing.confirmed, [EntryId(0), EntryId(1)]);
     assert_eq!(cluster.segments(ledger), "0:01 1:21");
 
-    // Its writer goes, and so does another bookie: recovery has only one that holds entry 1, and the first one again.
+    // The writer and a second bookie fail. Recovery has only one bookie with entry 1, plus bookie 0, which is back.
     cluster.bookies[0].heal();
     cluster.kill(1);
     let handle = run(cluster.ledgers.open_recover(ledger)).unwrap();
@@ -188,7 +188,7 @@ fn readers_find_entries_that_have_moved() {
     writing.tell(WriterEvent::Close);
     run(cluster.ledgers.close(ledger, EntryId(0), 1)).unwrap();
     assert_eq!(cluster.read_all(ledger), "a");
-    // Somebody gives the ledger two other bookies, one after the other.
+    // Another client moves the entry to a different bookie, and both original bookies fail.
     let entry = cluster.bookies[0].stored(ledger, 0).unwrap();
     cluster.bookies[2].take(ledger, 0, entry);
     cluster.kill(0);
@@ -232,7 +232,7 @@ fn sticky_reads_stay_with_a_bookie_that_answers() {
             run(reader.read(writing.writer.ledger(), entry, entry, 1000)).unwrap();
         }
     };
-    // Whoever asked one that hangs would wait for ever.
+    // A read that is sent to a hanging bookie would never finish.
     [1, 2].iter().for_each(|other| cluster.bookies[*other].hang());
     read_each();
     cluster.bookies[1].heal();
@@ -269,7 +269,7 @@ fn who_comes_back_is_named_again() {
     cluster.kill(2);
     assert!(writing.add(b"b"));
     writing.deliver_all();
-    // Bookie 3 stands in the metadata, and the writer does not know.
+    // The metadata will name bookie 3 without the writer knowing.
     let vacancies = writing.vacancies.take().unwrap();
     for _ in 0..32 {
         cluster.store.lose_answer_once("put", "/ledgers/00");
@@ -277,7 +277,7 @@ fn who_comes_back_is_named_again() {
     writing.succeed(run(cluster.ledgers.replace_bookies(&vacancies)));
     writing.deliver_all();
     assert_eq!((writing.writer.has_vacancies(), cluster.segments(ledger).as_str()), (true, "0:012 2:013"));
-    // Now only bookie 2 is there to take over.
+    // Now only bookie 2 is available as a replacement.
     cluster.bookies[2].heal();
     cluster.kill(3);
     writing.tell(WriterEvent::Retry);
@@ -285,7 +285,7 @@ fn who_comes_back_is_named_again() {
     assert_eq!((writing.writer.has_vacancies(), cluster.segments(ledger).as_str()), (false, "0:012 2:012"));
 }
 
-/// Notes for which quorums a successor is wanted.
+/// Records the quorums for which replacements are requested.
 struct Noting {
     bookies: FixedBookies,
     replaced_for: Mutex<Vec<Quorums>>,
@@ -332,7 +332,7 @@ fn recovery_replaces_bookies_by_the_quorums_of_the_ledger() {
     };
     let bookies = FixedBookies(cluster.bookies.iter().enumerate().map(named).collect());
     let noting = Arc::new(Noting { bookies, replaced_for: Mutex::default() });
-    // It makes other ledgers than the one it recovers.
+    // This client's default quorums differ from those of the ledger that it recovers.
     let config = LedgersConfig::default();
     let other = Ledgers::over(cluster.store.clone(), noting.clone(), config, StdRng::seed_from_u64(2));
     let ledger = writing.writer.ledger();

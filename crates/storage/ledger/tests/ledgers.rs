@@ -1,4 +1,4 @@
-//! The client over a scripted bookie and a metadata store in memory, without any runtime.
+//! Tests of the client with a scripted bookie and an in-memory metadata store, without a runtime.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 use std::sync::Arc;
@@ -32,7 +32,7 @@ fn cluster_with(config: LedgersConfig) -> Cluster {
 }
 
 impl Cluster {
-    /// A ledger with these entries; the last one's LAC has not reached the bookie.
+    /// Writes a ledger with these entries. The bookie does not know yet that the last one is confirmed.
     fn write(&self, payloads: &[&'static [u8]]) -> Writing {
         let mut writing = Writing::new(run(self.ledgers.create(vec![])).unwrap());
         for payload in payloads {
@@ -127,13 +127,13 @@ fn a_creator_recognises_its_own_ledger() {
 fn an_id_whose_ledger_may_still_come_is_given_up() {
     let cluster = cluster();
     cluster.store.fail_once("put", "/ledgers/00", MetadataError::OutcomeUnknown { reason: "test".into() });
-    // It would be written a second time if it were tried again.
+    // A retry with the same id would hit this fault.
     cluster.store.fail_once("put", "/ledgers/00/0000/L0000", MetadataError::SessionLost);
     assert_eq!(run(cluster.ledgers.create(vec![])).unwrap().writer.ledger(), LedgerId(1));
 
     cluster.store.lose_answer_once("put", "/ledgers/00");
     cluster.store.fail_once("get", "/ledgers/00", MetadataError::SessionLost);
-    assert!(run(cluster.ledgers.create(vec![])).is_err(), "whose it is cannot be told now");
+    assert!(run(cluster.ledgers.create(vec![])).is_err(), "the owner of the id cannot be determined now");
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn recovery_finds_what_was_acknowledged() {
         }
         assert_eq!(cluster.bookie.fences(), 1, "a closed ledger is not recovered again");
 
-        // The old writer does not know yet.
+        // The old writer does not know yet that it is fenced.
         writing.add(b"late");
         writing.deliver_all();
         assert_eq!(writing.confirmed.len(), count);
@@ -239,7 +239,7 @@ fn a_damaged_entry_is_no_end() {
         assert_eq!(cluster.metadata(ledger).state, LedgerState::InRecovery);
         cluster.bookie.heal();
     }
-    // What is lost for good keeps its place.
+    // A permanently lost entry stays part of the ledger.
     cluster.bookie.damage(ledger, 2);
     let handle = run(cluster.ledgers.open_recover(ledger)).unwrap();
     assert_eq!(handle.metadata.state, closed(2, 3));
@@ -299,7 +299,7 @@ fn entries_are_verified() {
         bytes[at] ^= 1;
         Bytes::from(bytes)
     };
-    // (byte that is wrong, is seen by its digest, is seen without)
+    // (index of the corrupted byte, detected with digest verification, detected without it)
     for (at, with_digest, without) in
         [(7, true, true), (15, true, true), (23, true, false), (33, true, false), (37, true, false)]
     {
@@ -308,7 +308,7 @@ fn entries_are_verified() {
             let ledger = cluster.write(&[b"one", b"two"]).writer.ledger();
             cluster.bookie.overwrite(ledger, 1, flip(&cluster.bookie.stored(ledger, 1).unwrap(), at));
             assert_eq!(cluster.read(ledger, 1, 1, 1000).is_err(), is_seen, "byte {at}, {verify:?}");
-            assert_eq!(cluster.read(ledger, 0, 1, 1000).unwrap()[0], "one", "what lies before is good");
+            assert_eq!(cluster.read(ledger, 0, 1, 1000).unwrap()[0], "one", "the entry before the corrupt one is readable");
         }
     }
 }

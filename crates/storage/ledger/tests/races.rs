@@ -1,4 +1,4 @@
-//! A writer and two recoveries of its ledger, interleaved in every way a seed can think of.
+//! Property tests that interleave a writer and two recoveries of its ledger at random.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -17,11 +17,11 @@ enum Step {
     Add,
     /// A bookie makes its oldest add durable, or refuses it.
     Commit(usize),
-    /// The writer hears the oldest answer of a bookie.
+    /// The writer receives the oldest response of a bookie.
     Deliver(usize),
     /// A recovery gets as far as its next request.
     Recover(usize),
-    /// The writer wants to close, and does what follows from that.
+    /// The writer is asked to close the ledger.
     Close,
     CloseMetadata,
 }
@@ -37,14 +37,14 @@ fn step(bookies: usize) -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a history exercised: a run of all seeds that never raced proves nothing.
+/// Counts which races the histories exercised. A run that never raced proves nothing.
 #[derive(Default, Debug)]
 struct Seen {
     fenced_writers: u32,
     confirmed_before_fence: u32,
     both_recovered: u32,
     writer_closed: u32,
-    /// The recovery found entries whose writer had not heard of their fate.
+    /// Recoveries that found entries which the writer had not confirmed.
     beyond_lac: u32,
 }
 
@@ -65,7 +65,7 @@ fn play(quorums: Quorums, steps: &[Step], seen: &mut Seen) -> Result<(), TestCas
     let mut close_began = false;
     let mut ends: Vec<LedgerHandle> = Vec::new();
 
-    // Afterwards everybody gets as many turns as they need.
+    // After the random steps, every party gets as many steps as it needs to finish.
     let turns = [Step::Commit(0), Step::Deliver(0), Step::Recover(0), Step::Recover(1), Step::CloseMetadata];
     let others = (1..bookies.len()).flat_map(|bookie| [Step::Commit(bookie), Step::Deliver(bookie)]);
     let round: Vec<Step> = turns.into_iter().chain(others).collect();
@@ -96,9 +96,9 @@ fn play(quorums: Quorums, steps: &[Step], seen: &mut Seen) -> Result<(), TestCas
             }
         }
     }
-    prop_assert!(recoveries.iter().all(Option::is_none) && closing.is_none(), "everybody gets to an end");
+    prop_assert!(recoveries.iter().all(Option::is_none) && closing.is_none(), "all parties finish");
 
-    // Everyone sees the same end, nothing confirmed lies behind it, and all before it can be read.
+    // All clients see the same end, no confirmed entry is after it, and every entry up to it is readable.
     let end = ends[0].metadata.state;
     let LedgerState::Closed { last_entry, length } = end else {
         return Err(TestCaseError::fail(format!("recovered ledger is {end:?}")));

@@ -1,4 +1,4 @@
-//! The wire client against bookies of ours, behind their real wire servers.
+//! Tests of the wire client against real Hulse bookies and their wire servers.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -36,7 +36,7 @@ impl DiskSpace for FixedSpace {
     }
 }
 
-/// A bookie on a disk in memory. It is started and stopped outside of any runtime.
+/// A bookie on a simulated disk. It must be started and stopped outside any runtime.
 struct Bookie {
     server: Server,
     address: String,
@@ -77,7 +77,7 @@ fn entry(id: i64) -> Bytes {
     op(id, false).bytes.to_bytes()
 }
 
-/// Brings ends of adds, each with the index of its bookie.
+/// Forwards the results of adds, each with the index of its bookie.
 struct Ends(usize, mpsc::UnboundedSender<(usize, AddDone)>);
 
 impl AddSink for Ends {
@@ -148,7 +148,7 @@ fn everything_a_client_asks_of_a_bookie() {
     }
 }
 
-/// A client of ledgers that lie on all of the bookies, each entry on two at least.
+/// Creates a client whose ledgers use all three bookies with an ack quorum of two.
 fn client(store: &Arc<MemoryStore>, addresses: &[String], seed: u64, runtime: &Runtime) -> Ledgers {
     let reach = |address: &String| {
         let access = RemoteBookie::new(address, RemoteConfig::default(), runtime.handle());
@@ -213,7 +213,7 @@ fn a_reader_follows_a_writer_to_the_end() {
                 }
             }
         };
-        // The second entry tells of the first; of the last one somebody has to tell.
+        // The second entry carries the LAC of the first; the last entry needs an explicit LAC.
         let (has_news, ()) = tokio::join!(reading.follow(&mut reader, PATIENCE), write);
         assert_eq!((has_news.unwrap(), reader.last_confirmed), (true, EntryId(0)));
         let (has_news, ()) = tokio::join!(reading.follow(&mut reader, PATIENCE), writer.tell_lac());
@@ -225,7 +225,7 @@ fn a_reader_follows_a_writer_to_the_end() {
     bookies.into_iter().for_each(|bookie| bookie.server.shutdown());
 }
 
-/// Writes `NAME.pem` and `NAME.key`, and the authority's certificate.
+/// Writes `NAME.pem` and `NAME.key` for each name, and the certificate of the CA that signs them.
 fn certificates(folder: &Path, authority: &str, names: &[&str]) {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -261,7 +261,7 @@ fn encrypted_and_only_with_those_that_are_trusted() {
         (Some(config(true)), "authority.pem", true, true),
         (Some(config(true)), "authority.pem", false, false),
         (Some(config(false)), "stranger.pem", false, false),
-        // It does not offer TLS: nothing is sent in clear text.
+        // The bookie does not offer TLS, and the client does not fall back to plaintext.
         (None, "authority.pem", false, false),
     ] {
         let bookie = Bookie::start(1, server);

@@ -1,4 +1,4 @@
-//! Where bookies are, and the connections to them.
+//! Resolves the addresses of bookies and caches the connections to them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use crate::BookieAccess;
 use crate::remote::{Place, Registration, RemoteBookie, RemoteConfig, ResolveError, resolve};
 
-/// Bookies over the wire, found by their registration. Connections are kept.
+/// Remote bookies, resolved through their registrations. Connections are cached.
 pub struct RemoteBookies {
     store: Arc<dyn MetadataStore>,
     root: LedgersRoot,
@@ -21,9 +21,9 @@ pub struct RemoteBookies {
 }
 
 struct Found {
-    /// Of registrations. It is listened to whenever somebody asks, so that no task has to.
+    /// Watch on the bookie registrations. Every lookup drains it, so no background task is needed.
     changes: Watch,
-    /// How many changes have been heard of.
+    /// Number of watch events received so far.
     heard: u64,
     bookies: HashMap<BookieId, Way>,
 }
@@ -31,14 +31,15 @@ struct Found {
 #[derive(Clone)]
 pub(super) struct Way {
     pub(super) access: Arc<RemoteBookie>,
-    /// `host:port`, as found last.
+    /// The most recently resolved `host:port`.
     pub(super) address: String,
-    /// The changes that had been heard of before the address was read. With the next one it may be another.
+    /// The value of `change_count` before the address was read. After any later change the address must be resolved
+    /// again.
     as_of: u64,
 }
 
 impl RemoteBookies {
-    /// The connections are served by `runtime`.
+    /// Creates an empty cache. The connections run on `runtime`.
     pub fn new(
         store: Arc<dyn MetadataStore>,
         root: LedgersRoot,
@@ -49,13 +50,13 @@ impl RemoteBookies {
         RemoteBookies { store, root, config, runtime, found: Mutex::new(found) }
     }
 
-    /// As [`Bookies::reach`](crate::Bookies::reach). Asks the metadata store only after registrations have changed, and before each
-    /// connection: who keeps the way to a bookie that moves is led to its new place.
+    /// Like [`Bookies::reach`](crate::Bookies::reach). The metadata store is read only after registrations have changed
+    /// and before each connection attempt, so a handle that the caller keeps follows a bookie to its new address.
     pub async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
         Some(self.find(bookie).await?)
     }
 
-    /// The same, with what only a bookie over the wire can be asked.
+    /// Like [`Self::reach`], but returns the concrete type, which has the requests that only remote bookies support.
     pub async fn find(&self, bookie: &BookieId) -> Option<Arc<RemoteBookie>> {
         Some(self.way(bookie).await?.access)
     }
@@ -75,18 +76,19 @@ impl RemoteBookies {
         match resolved {
             Ok((host, port)) => {
                 let address = format!("{host}:{port}");
-                // Connections to where it was may hang for long: they are not waited for.
+                // If the address changed, new connections are used: those to the old address may hang for a long time.
                 let same = known.filter(|way| way.address == address).map(|way| way.access);
                 let access = same.unwrap_or_else(|| Arc::new(self.connect(bookie, &address)));
                 let way = Way { access, address, as_of };
                 found.bookies.insert(bookie.clone(), way.clone());
                 Some(way)
             }
-            // Bookies outlive an absence of the store, and so do the ways to them.
+            // Bookies keep running while the store is unavailable, so the cached address stays in use.
             Err(ResolveError::Metadata { .. }) if known.is_some() => known,
-            // Where it was may be another bookie by now, whose "no such entry" would prove nothing about this one.
+            // Another bookie may have the old address by now, and its "no such entry" would prove nothing about this
+            // one.
             Err(error) => {
-                tracing::debug!(%bookie, %error, "it is not known where a bookie is");
+                tracing::debug!(%bookie, %error, "cannot resolve the address of a bookie");
                 None
             }
         }

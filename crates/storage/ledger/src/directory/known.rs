@@ -1,4 +1,4 @@
-//! What is known about the bookies of a cluster, and who is chosen by it.
+//! The last known state of a cluster's bookies, and the choice of bookies based on it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -11,20 +11,22 @@ use super::quarantine::Quarantine;
 use crate::placement::{Candidate, Groups, Location, Placed, Placement, Policy, RackMap, Racks};
 use crate::{NotEnoughBookies, Quorums};
 
-/// How long readers ask others before a bookie that was slow.
+/// How long readers prefer other bookies to one that was slow.
 const SLOW_TIME: Duration = Duration::from_secs(60);
 
-/// How bookies are chosen. The defaults are the original's.
+/// Settings for choosing bookies. The defaults are Pulsar's.
 #[derive(Clone, Debug)]
 pub struct DirectoryConfig {
     pub policy: Policy,
-    /// `None`: `bookkeeperClientHealthCheckEnabled` is off.
+    /// `None` if `bookkeeperClientHealthCheckEnabled` is off.
     pub quarantine: Option<QuarantineConfig>,
-    /// The name or address under which this process may stand among the racks of bookies.
+    /// The host name or address under which this process may be listed in the rack configuration.
     pub own_host: Option<String>,
-    /// `bookkeeperClientIsolationGroups`: ledgers lie on bookies of these groups only; none: on any.
+    /// `bookkeeperClientIsolationGroups`: ledgers are placed only on bookies of these groups. Empty means no
+    /// restriction.
     pub groups: BTreeSet<String>,
-    /// `bookkeeperClientSecondaryIsolationGroups`: and on these when the others have too few.
+    /// `bookkeeperClientSecondaryIsolationGroups`: additional groups, used when the primary groups have too few
+    /// bookies.
     pub secondary_groups: BTreeSet<String>,
 }
 
@@ -44,7 +46,7 @@ impl Default for DirectoryConfig {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
     pub writable: BTreeSet<BookieId>,
-    /// A bookie that stands in both lists changes from one to the other; it is not chosen.
+    /// A bookie that is in both lists is switching from one to the other, and is not chosen.
     pub read_only: BTreeSet<BookieId>,
 }
 
@@ -58,11 +60,11 @@ impl Listing {
     }
 }
 
-/// What a ledger asks of its bookies.
+/// A ledger's requirements for its bookies.
 #[derive(Clone, Copy)]
 pub(super) struct Wanted<'a> {
     pub(super) quorums: Quorums,
-    /// Instead of those of [`DirectoryConfig`].
+    /// The ledger's own isolation groups, which override those of [`DirectoryConfig`].
     pub(super) groups: Option<&'a Groups>,
 }
 
@@ -71,7 +73,7 @@ pub(super) struct Known {
     listing: Listing,
     racks: Racks,
     quarantine: Quarantine,
-    /// Who was slow, and until when that counts.
+    /// Bookies that were slow, each with the time until which readers avoid it.
     slow: HashMap<BookieId, Duration>,
 }
 
@@ -81,10 +83,10 @@ impl Known {
         Known { config, listing: Listing::default(), racks: Racks::default(), quarantine, slow: HashMap::new() }
     }
 
-    /// Returns whether that changes anything.
+    /// Stores a new list of registered bookies and returns whether anything changed.
     ///
-    /// Nobody at all is not believed: all bookies lose their sessions together when it is the store that was away, and they go on
-    /// serving. If they are gone indeed, whoever is chosen fails soon enough.
+    /// An empty list is ignored: after an outage of the metadata store all bookies lose their sessions together, but
+    /// keep serving. If they really are gone, requests to the chosen bookies fail soon enough.
     pub(super) fn listed(&mut self, listing: Listing) -> bool {
         let is_news = !listing.is_empty() && listing != self.listing;
         if is_news {
@@ -101,7 +103,7 @@ impl Known {
         self.racks.replace(map);
     }
 
-    /// Returns whether the bookie is avoided from now on.
+    /// Records a failure and returns whether it puts the bookie into quarantine.
     pub(super) fn note_failure(&mut self, now: Duration, bookie: &BookieId, rng: &mut impl Rng) -> bool {
         self.quarantine.note_failure(now, bookie, rng)
     }
@@ -110,7 +112,7 @@ impl Known {
         self.slow.insert(bookie.clone(), now + SLOW_TIME);
     }
 
-    /// Registered, not in quarantine, and not slow of late.
+    /// Whether the bookie is registered, not quarantined, and has not been slow recently.
     pub(super) fn is_sound(&self, now: Duration, bookie: &BookieId) -> bool {
         let is_slow = self.slow.get(bookie).is_some_and(|until| now < *until);
         self.listing.contains(bookie) && !self.quarantine.holds(now, bookie) && !is_slow
@@ -143,7 +145,8 @@ impl Known {
         self.place(now, wanted, avoided, |placement| placement.successor(&ensemble, position, rng))
     }
 
-    /// Places within the groups that ledgers are kept to, and if that fails with the help of the secondary ones.
+    /// Chooses bookies within the primary isolation groups and, if that fails, within the primary and secondary groups
+    /// together.
     fn place(
         &self,
         now: Duration,

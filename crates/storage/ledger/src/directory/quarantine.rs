@@ -1,4 +1,4 @@
-//! Which bookies are avoided for a time because they failed often.
+//! Quarantine: bookies that fail often are avoided for a while.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -6,17 +6,18 @@ use std::time::Duration;
 use bookkeeper_proto::BookieId;
 use rand::Rng;
 
-/// When a bookie is avoided, and for how long. The defaults are those of a Pulsar broker.
+/// When a bookie is quarantined, and for how long. The defaults are those of a Pulsar broker.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct QuarantineConfig {
-    /// `bookkeeperClientHealthCheckErrorThresholdPerInterval`: so many failures within `interval` are too many.
+    /// `bookkeeperClientHealthCheckErrorThresholdPerInterval`: the number of failures within `interval` that triggers a
+    /// quarantine.
     pub failures: u32,
-    /// `bookkeeperClientHealthCheckIntervalSeconds`.
+    /// `bookkeeperClientHealthCheckIntervalSeconds`: the window in which failures are counted.
     pub interval: Duration,
-    /// `bookkeeperClientHealthCheckQuarantineTimeInSeconds`.
+    /// `bookkeeperClientHealthCheckQuarantineTimeInSeconds`: how long a quarantine lasts.
     pub duration: Duration,
-    /// `bookkeeperClientQuarantineRatio`, from 0 to 1: how probable it is that too many failures have consequences, so that not all
-    /// brokers leave a bookie at once.
+    /// `bookkeeperClientQuarantineRatio`, from 0 to 1: the probability that reaching the threshold leads to a
+    /// quarantine, so that not all brokers leave a bookie at once.
     pub ratio: f64,
 }
 
@@ -31,20 +32,20 @@ impl Default for QuarantineConfig {
     }
 }
 
-/// Times are those since some beginning.
+/// Failure counts and quarantine deadlines per bookie. All times are durations since an origin that the caller chooses.
 pub(super) struct Quarantine {
     config: Option<QuarantineConfig>,
     bookies: HashMap<BookieId, Record>,
 }
 
-/// What is remembered of a bookie that failed.
+/// The state of a bookie that has failed.
 enum Record {
     Failing { since: Duration, failures: u32 },
     Avoided { until: Duration },
 }
 
 impl Quarantine {
-    /// `None`: failures have no consequences.
+    /// With `None`, no bookie is ever quarantined.
     pub(super) fn new(config: Option<QuarantineConfig>) -> Quarantine {
         Quarantine { config, bookies: HashMap::new() }
     }
@@ -54,7 +55,7 @@ impl Quarantine {
         let Some(config) = self.config else { return false };
         let record = self.bookies.remove(bookie);
         let (since, failures) = match record {
-            // What was sent before it began, or with no other way.
+            // Failures during a quarantine are ignored: the request was sent earlier, or there was no other bookie.
             Some(Record::Avoided { until }) if now < until => {
                 self.bookies.insert(bookie.clone(), Record::Avoided { until });
                 return false;
@@ -89,8 +90,8 @@ mod tests {
 
     use super::*;
 
-    /// `5`: a failure at second 5. Returns the seconds up to 40 at which the bookie is avoided. Three failures in 10 seconds are too
-    /// many, for 20 seconds.
+    /// Simulates a failure at each second in `failures`, and returns the seconds up to 40 at which the bookie is
+    /// quarantined.
     fn avoided(config: QuarantineConfig, failures: &[u64]) -> Vec<u64> {
         let (mut quarantine, mut rng) = (Quarantine::new(Some(config)), StdRng::seed_from_u64(1));
         let (bookie, mut failures) = ("b:1".into(), failures.to_vec());

@@ -1,3 +1,5 @@
+//! Tests of the bookie directory against an in-memory metadata store.
+
 use std::sync::Arc;
 
 use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
@@ -12,7 +14,7 @@ use crate::placement::{Minimum, Policy};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// A cluster's metadata store, as this process sees it and as bookies do.
+/// A cluster's metadata store, with one session for this process (`ours`) and one for the bookies (`theirs`).
 struct Cluster {
     ours: Arc<MemoryStore>,
     theirs: MemoryStore,
@@ -20,7 +22,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// These bookies are registered: `b1`, or `r1` for one that only reads.
+    /// Creates a cluster with these bookies registered: `b1` is writable, `r1` is read-only.
     async fn with(bookies: &[&str]) -> Cluster {
         let ours = Arc::new(MemoryStore::new());
         let cluster = Cluster { theirs: ours.connect(), ours, root: LedgersRoot::default() };
@@ -58,7 +60,7 @@ fn quorums(ensemble: u32) -> Quorums {
     Quorums::new(ensemble, ensemble, 1).unwrap()
 }
 
-/// The bookies that new ledgers get, however often one asks; or how many there are.
+/// Returns all bookies chosen in 50 attempts, or "available of wanted" if there are too few.
 fn chosen(bookies: &RegisteredBookies, ensemble: u32) -> String {
     let mut all = BTreeSet::new();
     for _ in 0..50 {
@@ -76,11 +78,11 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
             tokio::task::yield_now().await;
         }
     };
-    timeout(DEADLINE, wait).await.unwrap_or_else(|_| panic!("never came: {what}"));
+    timeout(DEADLINE, wait).await.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
 }
 
-/// Puts a new value where racks stand and waits until it was read. Racks are read last, so everything that happened before is known
-/// then, too.
+/// Writes a new rack configuration and waits until the directory has read it. Racks are read last, so the directory
+/// then knows all earlier changes too.
 async fn until_heard(cluster: &Cluster, bookies: &RegisteredBookies, racks: &'static str) {
     cluster.put_racks(racks).await;
     until(racks, || bookies.directory.state.lock().racks.as_deref() == Some(racks.as_bytes())).await;
@@ -111,10 +113,10 @@ async fn a_bookie_in_both_lists_is_not_chosen() {
 async fn a_lost_store_makes_nothing_unwritable() {
     let cluster = Cluster::with(&["b1", "b2"]).await;
     let bookies = cluster.follow(DirectoryConfig::default()).await.unwrap();
-    // The store was away for so long that all bookies lost their sessions; we come back first.
+    // The store was down so long that all bookies lost their sessions, and this client reconnects first.
     cluster.ours.lose_session();
     cluster.theirs.lose_session();
-    // Time for the follower to find that out.
+    // Give the watch task time to notice.
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
@@ -161,7 +163,7 @@ async fn racks_are_followed_and_nonsense_changes_nothing() {
     assert_eq!(successor("b3"), Err(NotEnoughBookies { wanted: 1, available: 0 }));
     until_heard(&cluster, &bookies, "{").await;
     assert_eq!(successor("b2"), Ok("b1:1".into()));
-    // The first of an ensemble is near this process.
+    // The first bookie of an ensemble is in the rack of this process.
     for _ in 0..50 {
         assert_eq!(bookies.choose(quorums(2)).unwrap()[1], "b3:1".into());
     }
@@ -192,7 +194,7 @@ async fn a_bookie_that_fails_often_is_avoided_until_it_registers_anew() {
     assert_eq!(["b1:1", "b2:1", "b3:1"].map(|bookie| bookies.is_sound(&bookie.into())), [false, true, false]);
     cluster.remove("b1").await;
     cluster.register("b1").await;
-    until("its new beginning", || chosen(&bookies, 1) == "b1 b2").await;
+    until("its new beginning", || chosen(&bookies, 1) == "the bookie is chosen again").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -236,14 +238,14 @@ async fn a_bookie_is_found_where_it_registered_last() {
     assert_eq!(first.address, "10.0.0.1:1");
     cluster.register("b2").await;
     assert!(Arc::ptr_eq(&first.access, &way("named").await.unwrap().access), "connections are kept");
-    // What the store no longer tells is as it was.
+    // While the store is unavailable, the cached address is used.
     cluster.theirs.delete(&path, Expected::Any).await.unwrap();
     cluster.ours.lose_session();
     assert!(Arc::ptr_eq(&first.access, &way("named").await.unwrap().access));
     cluster.ours.regain_session();
-    assert!(way("named").await.is_none(), "somebody else may be at its address");
+    assert!(way("named").await.is_none(), "another bookie may have its address now");
     register(2).await;
     assert_eq!(way("named").await.unwrap().address, "10.0.0.1:2");
-    // An id of this form is an address, also of a bookie that is down.
+    // An id of the form `host:port` resolves even if the bookie is down.
     assert_eq!(way("gone:9").await.unwrap().address, "gone:9");
 }

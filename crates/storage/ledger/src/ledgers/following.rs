@@ -1,4 +1,4 @@
-//! Reading a ledger while somebody else writes it.
+//! Tailing a ledger that another client is writing.
 
 use std::time::Duration;
 
@@ -10,16 +10,17 @@ use super::{LedgerHandle, Ledgers};
 use crate::LedgerError;
 use crate::requests::Requests;
 
-/// Before a bookie is asked again that could not wait: it is down, or has heard nothing of the ledger yet.
+/// Delay before repeating a failed long poll, as when the bookie is down or does not know the ledger yet.
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl Ledgers {
-    /// Waits until more of an open ledger may be read, or it is closed; not longer than `patience`. Returns whether `handle` tells
-    /// anything new. Of a closed ledger there never is.
+    /// Waits until more entries of an open ledger are readable or the ledger is closed, for at most `max_wait`. Returns
+    /// whether `handle` was updated, which never happens if it already describes a closed ledger.
     ///
-    /// Disturbs nobody. Readers hear of an entry with the next one, unless its writer tells its LAC explicitly. Needs a tokio runtime.
+    /// Does not fence the ledger. Readers learn of an entry when the next one is written, unless the writer sends an
+    /// explicit LAC. Needs a tokio runtime.
     /// # Errors
-    /// The metadata cannot be read. Bookies that fail are asked again.
+    /// The metadata cannot be read. Requests to bookies are retried and do not cause an error.
     pub async fn follow(&self, handle: &mut LedgerHandle, patience: Duration) -> Result<bool, LedgerError> {
         if matches!(handle.metadata.state, LedgerState::Closed { .. }) {
             return Ok(false);
@@ -32,7 +33,7 @@ impl Ledgers {
 
     async fn next_state(&self, before: &LedgerHandle, patience: Duration) -> Result<LedgerHandle, LedgerError> {
         let LedgerHandle { ledger, last_confirmed, .. } = *before;
-        // Before the metadata are read, so that no change is missed.
+        // The watch is set before the metadata is read, so that no change is missed.
         let mut changes = self.store.watch(&ledger_path(ledger));
         loop {
             let metadata = self.metadata_of(ledger).await?.metadata;
@@ -61,7 +62,7 @@ impl Ledgers {
         }
     }
 
-    /// A higher LAC, as soon as the bookie has one.
+    /// Waits until the bookie reports a LAC above `previous`, and returns that LAC.
     async fn next_lac(&self, ledger: LedgerId, bookie: &BookieId, previous: EntryId, patience: Duration) -> EntryId {
         loop {
             if let Some(bookie) = self.bookies.reach(bookie).await

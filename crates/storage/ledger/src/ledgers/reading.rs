@@ -13,7 +13,8 @@ use super::{Layout, Ledgers, Verify};
 use crate::LedgerError;
 use crate::requests::Requests;
 
-/// So many entries of a striped ledger are asked for at once, wave after wave: the first entry may be far smaller than the others.
+/// Number of concurrent reads in each successive round on a striped ledger. The rounds start small because the first
+/// entry may be far smaller than the others.
 const STRIPED_WAVES: [usize; 3] = [4, 16, 32];
 
 impl Ledgers {
@@ -36,14 +37,14 @@ impl Ledgers {
                     }
                     return Ok(entries);
                 }
-                // Others may hold the entry by now: bookies that are lost are replaced.
+                // Other bookies may hold the entry by now, because lost bookies are replaced.
                 Err(error) => layout = self.newer_layout(ledger, &layout).await.ok_or(error)?,
             }
         }
     }
 
-    /// Adds what follows `entries`, where each has to be asked for by itself: as many as would fit if they were like the largest so far, up
-    /// to the first that cannot be read.
+    /// Appends the entries that follow `entries` in a striped ledger, where each entry needs its own request. Reads as
+    /// many as would fit if all were as large as the largest so far, and stops at the first that cannot be read.
     async fn read_stripes(
         &self,
         ledger: LedgerId,
@@ -69,7 +70,7 @@ impl Ledgers {
                 while !arrived.contains_key(&entry) {
                     arrived.extend([requests.next().await]);
                 }
-                // Whoever goes on from there hears of the error.
+                // The error is dropped here; the caller gets it when its next read starts at this entry.
                 let found = arrived.remove(&entry).and_then(Result::ok).and_then(|mut one| one.pop());
                 let Some(found) = found.filter(|found| found.bytes().len() <= room) else { return };
                 room -= found.bytes().len();
@@ -78,7 +79,7 @@ impl Ledgers {
         }
     }
 
-    /// The first good answer of those that hold entry `first`.
+    /// Returns the first successful response from the bookies that hold entry `first`.
     async fn read_replicas(
         &self,
         ledger: LedgerId,
@@ -115,7 +116,7 @@ impl Ledgers {
         }
     }
 
-    /// Who is asked first, and who then.
+    /// Returns the ensemble positions in the order in which to read from them, healthy bookies first.
     fn order(&self, layout: &Layout, segment: &Segment, first: EntryId) -> Vec<usize> {
         let is_sticky = self.config.sticky_reads && !layout.is_striped();
         let begin = if is_sticky { layout.reads_begin_at.load(Ordering::Relaxed) } else { first.0 };
@@ -124,7 +125,7 @@ impl Ledgers {
         order
     }
 
-    /// Where the entries lie by now, if that is not where they lay.
+    /// Reloads the ledger's metadata and returns the new layout if its segments differ from `old`.
     async fn newer_layout(&self, ledger: LedgerId, old: &Layout) -> Option<Arc<Layout>> {
         let found = self.metadata_of(ledger).await.ok()?;
         let newer = self.remember(ledger, &found.metadata).ok()?;
@@ -156,7 +157,7 @@ impl Ledgers {
         for (bytes, entry) in entries.into_iter().zip(first.0..) {
             match layout.view(ledger, EntryId(entry), bytes, self.config.verify) {
                 Ok(view) => views.push(view),
-                // What came before it is good.
+                // The entries before the bad one are valid.
                 Err(_) if !views.is_empty() => break,
                 Err(source) => return Err(LedgerError::BadEntry { ledger, bookie: id.clone(), source }),
             }
@@ -166,14 +167,15 @@ impl Ledgers {
 }
 
 impl Layout {
-    /// The segment of `first`, and how far towards `last` one bookie of it holds every entry.
+    /// Returns the segment of `first`, and the last entry up to `last` that a single bookie of it can return without
+    /// gaps.
     fn run_from(&self, first: EntryId, last: EntryId) -> (&Segment, EntryId) {
         let (segment, next) = self.segment_of(first);
         let end = if self.is_striped() { first } else { next.map_or(last, |next| next.first_entry.previous()) };
         (segment, last.min(end))
     }
 
-    /// No bookie holds all entries.
+    /// Whether the ensemble is larger than the write quorum, so that no bookie holds all entries.
     fn is_striped(&self) -> bool {
         self.quorums.ensemble() > self.quorums.write()
     }
@@ -189,7 +191,7 @@ impl Layout {
     }
 }
 
-/// `None`: it took longer than that. Only with a limit is a tokio runtime needed.
+/// Awaits `answer`, or returns `None` after `limit`. A tokio runtime is needed only if there is a limit.
 async fn within<T>(limit: Option<Duration>, answer: impl Future<Output = T>) -> Option<T> {
     match limit {
         Some(limit) => tokio::time::timeout(limit, answer).await.ok(),
@@ -197,8 +199,8 @@ async fn within<T>(limit: Option<Duration>, answer: impl Future<Output = T>) -> 
     }
 }
 
-/// Of the errors of several replicas, the first that says most: who could not be asked may have the entry, whatever the others say, and who
-/// lost it had it.
+/// Picks the more significant of two replicas' errors, or the earlier one on a tie. An unreachable bookie ranks highest
+/// because it may still have the entry. A loss ranks above an absence because it shows that the entry existed.
 fn more_telling(before: Option<LedgerError>, error: LedgerError) -> LedgerError {
     match before {
         Some(before) if weight(&before) >= weight(&error) => before,
@@ -218,8 +220,8 @@ fn weight(error: &LedgerError) -> u8 {
 mod tests {
     use super::*;
 
-    /// `.`: the bookie has no such entry; `x`: it is rotten; `?`: nobody knows what becomes of the ledger there; `-`: the bookie cannot be
-    /// reached.
+    /// `.`: the bookie has no such entry; `x`: the entry is corrupt; `?`: the ledger's state on the bookie is unknown;
+    /// `-`: the bookie is unreachable.
     #[test]
     fn an_entry_is_lost_only_when_every_replica_says_so() {
         let (ledger, entry) = (LedgerId(1), EntryId(0));

@@ -1,17 +1,17 @@
-//! Who of those that hold an entry is asked for it, and when.
+//! Decides which replica a read is sent to, and when the next replica is tried.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How long a bookie may take to answer a reader before the next one is asked, too. The defaults are those of the original's client;
-/// in a Pulsar broker it is off.
+/// Speculative reads: how long a reader waits for a bookie before it also asks the next one. The defaults are those of
+/// the BookKeeper client; a Pulsar broker disables speculative reads.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Speculation {
-    /// `speculativeReadTimeout`: for the first bookie.
+    /// `speculativeReadTimeout`: the wait for the first bookie.
     pub first_wait: Duration,
-    /// `speculativeReadTimeoutBackoffMultiplier`: for each further one, so many times as long as for the one before.
+    /// `speculativeReadTimeoutBackoffMultiplier`: the factor by which the wait grows for each further bookie.
     pub growth: f64,
-    /// `maxSpeculativeReadTimeout`: but not longer.
+    /// `maxSpeculativeReadTimeout`: the upper limit of the growing wait.
     pub longest_wait: Duration,
 }
 
@@ -29,26 +29,26 @@ impl Speculation {
     }
 }
 
-/// The bookies that hold what one read is about, by position in the ensemble.
+/// The bookies that hold the entries of one read, as positions in the ensemble.
 ///
-/// They are asked one after the other: the next when one has failed, or takes too long.
+/// They are asked one after another: the next bookie is asked when one fails or takes too long.
 pub(super) struct Replicas {
-    /// Not asked yet.
+    /// Bookies that have not been asked yet.
     waiting: VecDeque<usize>,
-    /// Asked, and without an answer, in the order in which they were asked.
+    /// Bookies with an outstanding request, in the order in which they were asked.
     asked: Vec<usize>,
     speculation: Option<Speculation>,
-    /// For whom was asked last.
+    /// The speculative timeout of the bookie that was asked last.
     patience: Option<Duration>,
 }
 
 impl Replicas {
-    /// `None`: nobody takes too long.
+    /// `order` lists the positions to ask. Without `speculation`, only a failure moves on to the next one.
     pub(super) fn new(order: Vec<usize>, speculation: Option<Speculation>) -> Replicas {
         Replicas { waiting: order.into(), asked: Vec::new(), speculation, patience: None }
     }
 
-    /// Whose turn it is now. `None`: all have been asked.
+    /// Returns the next position to ask, or `None` if all have been asked.
     pub(super) fn ask_next(&mut self) -> Option<usize> {
         let position = self.waiting.pop_front()?;
         self.asked.push(position);
@@ -59,7 +59,8 @@ impl Replicas {
         Some(position)
     }
 
-    /// After how long without any answer it is the next one's turn. `None`: there is no next one, or it takes a failure.
+    /// How long to wait for a response before asking the next bookie. `None` if no bookie is left or speculative reads
+    /// are off.
     pub(super) fn patience(&self) -> Option<Duration> {
         self.patience.filter(|_| !self.waiting.is_empty())
     }
@@ -68,7 +69,7 @@ impl Replicas {
         self.asked.retain(|asked| *asked != position);
     }
 
-    /// Who was asked before that one, and still owes an answer.
+    /// Returns the positions that were asked before `position` and have not answered yet.
     pub(super) fn slower_than(&self, position: usize) -> impl Iterator<Item = usize> {
         self.asked.iter().copied().take_while(move |asked| *asked != position)
     }
@@ -78,8 +79,9 @@ impl Replicas {
 mod tests {
     use super::*;
 
-    /// Bookies 2, 0 and 1 hold an entry. Input: `~`: no answer in time; `x2`: bookie 2 fails; `0`: bookie 0 has the entry.
-    /// Output: `2`: it is asked, and waited for as long as it takes; `2:100`: for 100 ms; `<2`: it was slower.
+    /// Bookies 2, 0 and 1 hold an entry. Input: `~`: no answer in time; `x2`: bookie 2 fails; `0`: bookie 0 returns the
+    /// entry. Output: `2`: bookie 2 is asked without a timeout; `2:100`: it is asked with a timeout of 100 ms; `<2`: it
+    /// is reported as slow.
     fn check(speculation: Option<Speculation>, input: &str, expected: &str) {
         let mut replicas = Replicas::new(vec![2, 0, 1], speculation);
         let mut out = Vec::new();

@@ -1,5 +1,5 @@
-//! The groups of bookies that one ledger is kept to. They stand in its metadata, in the original's form, so that whoever replaces a
-//! bookie of it knows them.
+//! The isolation groups that a ledger is restricted to. They are stored in the ledger's metadata in Pulsar's format, so
+//! that any client that replaces one of its bookies can respect them.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +11,17 @@ const CLASS: &str = "org.apache.pulsar.bookie.rackawareness.IsolatedBookieEnsemb
 const PRIMARY: &str = "isolationBookieGroups";
 const SECONDARY: &str = "secondaryIsolationBookieGroups";
 
-/// Names of groups in [`RackMap`](super::RackMap).
+/// The isolation groups of a ledger, by their names in the [`RackMap`](super::RackMap).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Groups {
     pub primary: BTreeSet<String>,
-    /// They help out when the others have too few bookies.
+    /// Groups that are also used when the primary groups have too few bookies.
     pub secondary: BTreeSet<String>,
 }
 
 impl Groups {
-    /// From names with commas between them. `None`: they restrict nothing.
+    /// Parses comma-separated group names. Returns `None` if they impose no restriction: `primary` is empty or contains
+    /// `*`.
     pub fn parse(primary: &str, secondary: &str) -> Option<Groups> {
         let names =
             |text: &str| text.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
@@ -28,7 +29,7 @@ impl Groups {
         (!groups.primary.is_empty() && !groups.primary.contains("*")).then_some(groups)
     }
 
-    /// By the custom metadata of a ledger.
+    /// Reads the groups from the custom metadata of a ledger.
     pub fn of(custom: &[(String, Bytes)]) -> Option<Groups> {
         let (_, value) = custom.iter().find(|(key, _)| key == KEY)?;
         let value: Value = serde_json::from_slice(value).ok()?;
@@ -36,7 +37,7 @@ impl Groups {
         Groups::parse(text(PRIMARY), text(SECONDARY))
     }
 
-    /// For the custom metadata of a new ledger.
+    /// Encodes the groups as a key and value for the custom metadata of a new ledger.
     pub fn note(&self) -> (String, Bytes) {
         let text = |names: &BTreeSet<String>| names.iter().map(String::as_str).collect::<Vec<_>>().join(",");
         let properties = json!({ PRIMARY: text(&self.primary), SECONDARY: text(&self.secondary) });

@@ -1,24 +1,26 @@
+//! The location of a bookie in the network topology.
+
 use std::borrow::Cow;
 use std::fmt;
 
-/// Where a bookie stands, as a path: `/rack`, `/region/rack` or `/zone/upgrade-domain`.
+/// The location of a bookie as a path: `/rack`, `/region/rack` or `/zone/upgrade-domain`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Location(Cow<'static, str>);
 
-/// Where bookies stand that nobody has given a place.
+/// The default locations, for bookies without a configured rack.
 pub(super) static DEFAULT_RACK: Location = Location(Cow::Borrowed("/default-rack"));
 pub(super) static DEFAULT_REGION: Location = Location(Cow::Borrowed("/default-region/default-rack"));
 pub(super) static DEFAULT_ZONE: Location = Location(Cow::Borrowed("/default-zone/default-upgradedomain"));
 
 impl Location {
-    /// What an operator has written, with or without the `/` before it; `None` if that names no place.
+    /// Parses a path from the rack configuration, with or without a leading `/`. Returns `None` if the path is empty.
     pub fn parse(text: &str) -> Option<Location> {
         let parts = text.split('/').map(str::trim).filter(|part| !part.is_empty());
         let path: String = parts.flat_map(|part| ["/", part]).collect();
         (!path.is_empty()).then(|| Location(path.into()))
     }
 
-    /// The whole path: racks of the same name in two regions are two racks.
+    /// The rack, identified by the whole path: racks with the same name in two regions are different racks.
     pub fn rack(&self) -> &str {
         &self.0
     }

@@ -1,40 +1,44 @@
+//! Placement policies, and the spread that each one requires of a write quorum.
+
 use super::location::{DEFAULT_RACK, DEFAULT_REGION, DEFAULT_ZONE};
 use super::search::{Ring, Site, Spread};
 use super::{Adherence, Location};
 
-/// How far apart the bookies of a write quorum should stand.
+/// How widely the bookies of a write quorum should be spread.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Policy {
-    /// It does not matter. (`bookkeeperClientRackawarePolicyEnabled` and `bookkeeperClientRegionawarePolicyEnabled` are off.)
+    /// No requirement: `bookkeeperClientRackawarePolicyEnabled` and `bookkeeperClientRegionawarePolicyEnabled` are off.
     Random,
-    /// In several racks: `RackawareEnsemblePlacementPolicy`.
+    /// Spread over several racks, as in `RackawareEnsemblePlacementPolicy`.
     RackAware { racks: Minimum },
-    /// In several regions, and there in several racks: `RegionAwareEnsemblePlacementPolicy`.
+    /// Spread over several regions and over racks within them, as in `RegionAwareEnsemblePlacementPolicy`.
     RegionAware {
-        /// `reppMinimumRegionsForDurability`; the original enforces it where `reppRegionsToWrite` is set.
+        /// `reppMinimumRegionsForDurability`. BookKeeper enforces it if `reppRegionsToWrite` is set.
         regions: Minimum,
         racks: Minimum,
     },
-    /// In several zones, and there in several upgrade domains: `ZoneawareEnsemblePlacementPolicy`.
+    /// Spread over several zones and over upgrade domains within them, as in `ZoneawareEnsemblePlacementPolicy`.
     ZoneAware {
-        /// `minNumZonesPerWriteQuorum`, `enforceStrictZoneawarePlacement`. Where it is enforced, bookies without a zone are not
-        /// taken.
+        /// `minNumZonesPerWriteQuorum` and `enforceStrictZoneawarePlacement`. If the minimum is enforced, bookies
+        /// without a zone are never chosen.
         zones: Minimum,
         /// `desiredNumZonesPerWriteQuorum`.
         desired_zones: usize,
     },
 }
 
-/// How many different places each write quorum covers, or as many as it has bookies.
+/// The minimum number of distinct racks, regions or zones in each write quorum. It is capped at the size of the write
+/// quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Minimum {
-    /// For racks `bookkeeperClientMinNumRacksPerWriteQuorum`.
+    /// The required number; for racks, this is `bookkeeperClientMinNumRacksPerWriteQuorum`.
     pub count: usize,
-    /// Rather no ensemble than one that covers less; for racks `bookkeeperClientEnforceMinNumRacksPerWriteQuorum`.
+    /// Fail rather than choose an ensemble that covers fewer; for racks, this is
+    /// `bookkeeperClientEnforceMinNumRacksPerWriteQuorum`.
     pub is_enforced: bool,
 }
 
-/// The original's: two racks if possible.
+/// The default is Pulsar's: two racks if possible.
 impl Default for Policy {
     fn default() -> Policy {
         Policy::RackAware { racks: Minimum::default() }
@@ -51,14 +55,14 @@ impl Default for Minimum {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Goals {
     desired: Spread,
-    /// With less an ensemble does not adhere to the policy.
+    /// An ensemble with a smaller spread does not adhere to the policy.
     pub(super) minimum: Spread,
-    /// With less it is none.
+    /// An ensemble with a smaller spread is never chosen.
     enforced: Spread,
 }
 
 impl Policy {
-    /// Where a bookie stands that nobody has given a place.
+    /// The location of a bookie without a configured rack.
     pub fn default_location(&self) -> &'static Location {
         match self {
             Policy::Random | Policy::RackAware { .. } => &DEFAULT_RACK,
@@ -67,7 +71,7 @@ impl Policy {
         }
     }
 
-    /// How well an ensemble is spread whose bookies stand there, in its order.
+    /// Rates an ensemble, given the locations of its bookies in ensemble order.
     pub fn adherence(&self, write_quorum: usize, ensemble: &[&Location]) -> Adherence {
         let ring = Ring::new(ensemble.iter().map(|at| Some(self.site(at))).collect(), write_quorum);
         let goals = self.goals(write_quorum);
@@ -80,12 +84,12 @@ impl Policy {
         }
     }
 
-    /// Whether a bookie that stands there can be taken at all.
+    /// Whether a bookie at this location may be chosen at all.
     pub(super) fn admits(&self, at: &Location) -> bool {
         !matches!(self, Policy::ZoneAware { zones, .. } if zones.is_enforced && *at == DEFAULT_ZONE)
     }
 
-    /// The place, as far as the policy tells places apart.
+    /// Reduces a location to the parts that this policy distinguishes.
     pub(super) fn site<'a>(&self, at: &'a Location) -> Site<'a> {
         match self {
             Policy::Random => Site { region: "", rack: "" },
@@ -110,7 +114,7 @@ impl Policy {
                 let minimum = spread(regions.count, racks.count);
                 Goals { desired: minimum, minimum, enforced: spread(enforced(regions), enforced(racks)) }
             }
-            // An upgrade takes a whole domain down, so that two bookies of one zone are better in two of them.
+            // An upgrade takes down a whole upgrade domain, so two bookies of one zone should be in different domains.
             Policy::ZoneAware { zones, desired_zones } => Goals {
                 desired: spread(desired_zones.max(zones.count), write_quorum),
                 minimum: spread(zones.count, 1),
@@ -121,10 +125,11 @@ impl Policy {
 }
 
 impl Goals {
-    /// What to try, from what is desired down to what is enforced. Regions are given up last.
+    /// Returns the spreads to try, from the desired one down to the enforced one. The number of regions is relaxed
+    /// last.
     pub(super) fn best_first(self) -> impl Iterator<Item = Spread> {
         (self.enforced.regions..=self.desired.regions).rev().flat_map(move |regions| {
-            // So many racks there are in so many regions.
+            // A spread over n regions always covers at least n racks.
             let least = self.enforced.racks.max(regions);
             (least..=self.desired.racks.max(least)).rev().map(move |racks| Spread { regions, racks })
         })
@@ -135,7 +140,7 @@ impl Goals {
 mod tests {
     use super::*;
 
-    /// Write quorum, and `regions.racks` in the order they are tried.
+    /// `expected` lists the spreads as `regions.racks`, in the order in which they are tried.
     fn check(policy: &Policy, write_quorum: usize, expected: &str) {
         let tried =
             policy.goals(write_quorum).best_first().map(|spread| format!("{}.{}", spread.regions, spread.racks));

@@ -1,4 +1,4 @@
-//! Where operators say that bookies stand: one node of the metadata store, the same as the original's.
+//! The rack configuration of bookies, which is stored in the same metadata node as in Pulsar.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,16 +7,17 @@ use serde_json::Value;
 
 use super::Location;
 
-/// The node: `{group: {bookie: {"rack": …, "hostname": …}}}`. It lies in the metadata store of the brokers.
+/// Path of the rack configuration in the brokers' metadata store. Its format is `{group: {bookie: {"rack": …,
+/// "hostname": …}}}`.
 pub const RACKS_PATH: &str = "/bookies";
 
 /// The content of [`RACKS_PATH`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RackMap {
     bookies: BTreeMap<BookieId, Entry>,
-    /// By the hosts that ids of the form `host:port` name, and by `hostname`.
+    /// Locations by host: both the host in a `host:port` bookie id and the `hostname` field.
     hosts: BTreeMap<String, Location>,
-    /// What has another form, as `group` or `group/bookie`; it counts as not written.
+    /// Malformed items, as `group` or `group/bookie`. They are ignored.
     pub not_understood: Vec<String>,
 }
 
@@ -26,7 +27,7 @@ struct Entry {
     groups: BTreeSet<String>,
 }
 
-/// Why a text says nothing about racks.
+/// Why the rack configuration cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 pub enum RackMapError {
     #[error("`{RACKS_PATH}` is not JSON")]
@@ -36,7 +37,8 @@ pub enum RackMapError {
 }
 
 impl RackMap {
-    /// Nothing at all is an empty map. One bookie's entry that makes no sense does not cost the others theirs.
+    /// Parses the rack configuration. Empty input gives an empty map, and a malformed bookie entry does not affect the
+    /// other entries.
     pub fn parse(json: &[u8]) -> Result<RackMap, RackMapError> {
         let mut map = RackMap::default();
         if json.trim_ascii().is_empty() {
@@ -58,7 +60,7 @@ impl RackMap {
         Ok(map)
     }
 
-    /// A bookie may stand in several groups; the first rack counts.
+    /// Adds a bookie to a group. If a bookie is in several groups, the first rack found for it is used.
     fn add(&mut self, group: &str, bookie: BookieId, info: &Value) {
         let text = |key| info.get(key).and_then(Value::as_str);
         let at = text("rack").and_then(Location::parse);
@@ -73,26 +75,27 @@ impl RackMap {
         entry.at = entry.at.take().or(at);
     }
 
-    /// A bookie without an entry stands where others of its host do.
+    /// Returns the location of a bookie. A bookie without a rack gets the location of other bookies on its host.
     pub fn of(&self, bookie: &BookieId) -> Option<&Location> {
         let own = self.bookies.get(bookie).and_then(|entry| entry.at.as_ref());
         own.or_else(|| self.of_host(bookie.host_and_port()?.0))
     }
 
-    /// By name or address, whichever the operator has written.
+    /// Returns the location of a host, by the name or address that the configuration uses.
     pub fn of_host(&self, host: &str) -> Option<&Location> {
         self.hosts.get(host)
     }
 
-    /// Whether ledgers that are kept to these groups may lie on the bookie. No groups: they are kept to none. A bookie in no group is
-    /// everybody's, as in the original.
+    /// Whether a ledger that is restricted to `groups` may be placed on the bookie. An empty set means no restriction.
+    /// As in Pulsar, a bookie that is in no group accepts every ledger.
     pub fn admits(&self, bookie: &BookieId, groups: &BTreeSet<String>) -> bool {
         let entry = self.bookies.get(bookie);
         groups.is_empty() || entry.is_none_or(|entry| !entry.groups.is_disjoint(groups))
     }
 }
 
-/// Where bookies stand, and where those stood that are gone: their successors in an ensemble are sought nearby.
+/// The current rack configuration, plus the last known locations of removed bookies so that their replacements can be
+/// chosen nearby.
 #[derive(Clone, Debug, Default)]
 pub struct Racks {
     now: RackMap,
@@ -100,16 +103,19 @@ pub struct Racks {
 }
 
 impl Racks {
+    /// Installs a new rack configuration and remembers the locations from the old one.
     pub fn replace(&mut self, map: RackMap) {
         let old = std::mem::replace(&mut self.now, map);
         self.before.extend(old.bookies.into_iter().filter_map(|(bookie, entry)| Some((bookie, entry.at?))));
     }
 
+    /// The current rack configuration, without the remembered locations.
     pub fn now(&self) -> &RackMap {
         &self.now
     }
 
-    /// `is_registered`: the operator may have taken the rack away from it.
+    /// Returns the location of a bookie. A remembered location is used only for an unregistered bookie, because the
+    /// operator may have removed the rack of a registered one on purpose.
     pub fn of(&self, bookie: &BookieId, is_registered: bool) -> Option<&Location> {
         self.now.of(bookie).or_else(|| self.before.get(bookie).filter(|_| !is_registered))
     }

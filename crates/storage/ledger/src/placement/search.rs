@@ -1,17 +1,18 @@
-//! Finds bookies for open positions of an ensemble such that every write quorum is spread as widely as was asked for.
+//! Finds bookies for the open positions of an ensemble such that every write quorum reaches the requested spread.
 //!
-//! Positions are filled one after the other, each with what suits it best, and a choice that leaves no way on is taken back. The
-//! original does not take choices back, and misses some ensembles that would adhere to its policy.
+//! This is a backtracking search: positions are filled one after another, each with the best candidate, and a choice
+//! that leads to a dead end is undone. BookKeeper does not backtrack, and so misses some ensembles that would adhere to
+//! its policy.
 
 use std::collections::BTreeMap;
 
 use bookkeeper_proto::BookieId;
 
-/// Positions that one search looks at before it gives up: about a millisecond. It is enough to try everything for the ensembles
-/// that people configure; in larger ones most ways lead to the goal.
+/// Number of positions that one search examines before it gives up, which takes about a millisecond. The search is
+/// exhaustive for commonly configured ensemble sizes; in larger ensembles most choices reach the goal.
 const PATIENCE: usize = 200_000;
 
-/// A rack and the region it is in, as far as the policy tells them apart.
+/// A rack and its region, as far as the policy distinguishes them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Site<'a> {
     pub(super) region: &'a str,
@@ -33,8 +34,8 @@ impl Spread {
     }
 }
 
-/// Where the bookies of an ensemble stand; `None`: a position is open. Its write quorums are all windows of one size over it, of
-/// which the last reach around its end.
+/// The sites of an ensemble's bookies, with `None` for an open position. The write quorums are all windows of
+/// `write_quorum` consecutive positions, wrapping around at the end.
 #[derive(Clone, Debug)]
 pub(super) struct Ring<'a> {
     sites: Vec<Option<Site<'a>>>,
@@ -47,8 +48,9 @@ impl<'a> Ring<'a> {
         Ring { sites, write_quorum }
     }
 
-    /// Positions of an ensemble that are in the way of a goal, if those are kept that are not, one after the other from `start` on.
-    /// `None` among `sites`: that position has to change anyway.
+    /// Returns the positions that must change for the ensemble to reach `goal`. Positions are visited in order from
+    /// `start`, and each is kept unless it makes the goal unreachable. A position that is `None` in `sites` always
+    /// changes.
     pub(super) fn to_change(sites: &[Option<Site<'a>>], write_quorum: usize, goal: Spread, start: usize) -> Vec<usize> {
         let mut ring = Ring::new(vec![None; sites.len()], write_quorum);
         let mut changing = Vec::new();
@@ -62,23 +64,24 @@ impl<'a> Ring<'a> {
         changing
     }
 
-    /// Every write quorum reaches the goal.
+    /// Whether every write quorum reaches the goal.
     pub(super) fn covers(&self, goal: Spread) -> bool {
         (0..self.sites.len()).all(|first| self.spread_from(first).reaches(goal))
     }
 
-    /// Every write quorum with this position in it reaches the goal, or may still do so.
+    /// Whether every write quorum that contains `position` reaches the goal, or still can.
     fn covers_at(&self, position: usize, goal: Spread) -> bool {
         let size = self.sites.len();
         (0..self.quorums_of_one()).all(|back| self.spread_from(position + size - back).reaches(goal))
     }
 
-    /// In how many different write quorums a position is.
+    /// Number of distinct write quorums that contain a given position.
     fn quorums_of_one(&self) -> usize {
         if self.write_quorum == self.sites.len() { 1 } else { self.write_quorum }
     }
 
-    /// What the write quorum that begins there covers, if every open position brings a region and a rack of its own.
+    /// Returns the spread of the write quorum that starts at `first`, assuming that every open position adds a new
+    /// region and a new rack.
     fn spread_from(&self, first: usize) -> Spread {
         let (mut regions, mut racks, mut open) = (Vec::new(), Vec::new(), 0);
         for position in first..first + self.write_quorum {
@@ -96,7 +99,8 @@ impl<'a> Ring<'a> {
         Spread { regions: regions.len() + open, racks: racks.len() + open }
     }
 
-    /// How many bookies that share a write quorum with the position stand in the site's region, and how many in its rack.
+    /// Counts the bookies that share a write quorum with `position` and are in the region of `site`, and those that are
+    /// in its rack.
     fn crowd(&self, position: usize, site: Site<'_>) -> (usize, usize) {
         let shares_quorum = |other: usize| {
             let distance = position.abs_diff(other);
@@ -113,7 +117,7 @@ impl<'a> Ring<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Opening<'a> {
     pub(super) position: usize,
-    /// A bookie is sought there first, then in the same region.
+    /// The preferred site. A bookie in this rack is tried first, then one in the same region.
     pub(super) best_at: Option<Site<'a>>,
 }
 
@@ -123,8 +127,8 @@ pub(super) struct Free<'a> {
     pub(super) site: Site<'a>,
     pub(super) bookie: &'a BookieId,
     pub(super) is_quarantined: bool,
-    /// Its place in a shuffled row, different for each: where nothing else decides, the first one is taken. So a rack with more
-    /// bookies has its turn more often.
+    /// The bookie's unique index in a shuffled list. The lowest rank breaks ties, so a rack with more bookies is chosen
+    /// more often.
     pub(super) turn: usize,
 }
 
@@ -145,7 +149,7 @@ pub(super) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// `free`: those of one rack are taken in the order given.
+    /// Bookies of the same rack are taken in the order in which they appear in `free`.
     pub(super) fn new(ring: Ring<'a>, free: &[Free<'a>], goal: Spread) -> Search<'a> {
         let mut by_site = BTreeMap::<_, Vec<_>>::new();
         free.iter().for_each(|free| by_site.entry(free.site).or_default().push(*free));
@@ -153,8 +157,8 @@ impl<'a> Search<'a> {
         Search { ring, stocks, goal, chosen: Vec::new(), most_chosen: 0, patience: PATIENCE }
     }
 
-    /// Chooses a bookie for each opening, in their order; `false`: the goal cannot be reached. Without a goal
-    /// ([`Spread::ANY`]) it always succeeds if there are as many bookies as openings.
+    /// Chooses a bookie for each open position, in order. Returns `false` if the goal cannot be reached. With
+    /// [`Spread::ANY`] the search always succeeds if there are as many bookies as open positions.
     pub(super) fn fill(&mut self, openings: &[Opening<'a>]) -> bool {
         self.most_chosen = self.most_chosen.max(self.chosen.len());
         let Some((opening, others)) = openings.split_first() else { return true };
@@ -181,12 +185,12 @@ impl<'a> Search<'a> {
         self.chosen.into_iter().cloned().collect()
     }
 
-    /// How far the search came.
+    /// The largest number of positions that the search had filled at any time.
     pub(super) fn most_chosen(&self) -> usize {
         self.most_chosen
     }
 
-    /// The racks that have bookies left. Within a rack it does not matter for the goal who is taken.
+    /// Returns the racks that have bookies left, best first. Which bookie of a rack is taken does not affect the goal.
     fn best_first(&self, opening: &Opening<'_>) -> Vec<usize> {
         let rate = |(index, stock): (usize, &Stock<'a>)| {
             let next = stock.free.get(stock.taken)?;

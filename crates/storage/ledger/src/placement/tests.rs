@@ -1,3 +1,5 @@
+//! Table and property tests of ensemble placement.
+
 use std::collections::BTreeSet;
 
 use bookkeeper_proto::EntryId;
@@ -7,7 +9,8 @@ use rand::rngs::StdRng;
 
 use super::*;
 
-/// A bookie is written as its place: `a` stands in `/a`, `w1` in `/w/1`, `-` where nobody has said. `!`: it is in quarantine.
+/// A test bookie, written as its location: `a` is in `/a`, `w1` in `/w/1`, and `-` has no configured rack. A trailing
+/// `!` means that it is quarantined.
 struct Standing {
     bookie: BookieId,
     at: Location,
@@ -41,8 +44,8 @@ fn quorums(ensemble: usize, write: usize) -> Quorums {
     Quorums::new(ensemble as u32, write as u32, 1).unwrap()
 }
 
-/// All that comes out over many tries: the places of those who are chosen, with a `*` if they do not adhere to the policy, or how
-/// many there are of those needed.
+/// Returns the distinct outcomes of 200 seeds: the locations of the chosen bookies (with `*` if they do not adhere to
+/// the policy), or "available of wanted".
 fn outcomes(choose: impl Fn(&mut StdRng) -> Result<Placed, NotEnoughBookies>) -> String {
     let outcome = |seed| match choose(&mut StdRng::seed_from_u64(seed)) {
         Ok(placed) => {
@@ -55,7 +58,7 @@ fn outcomes(choose: impl Fn(&mut StdRng) -> Result<Placed, NotEnoughBookies>) ->
     outcomes.into_iter().collect::<Vec<_>>().join(", ")
 }
 
-/// `size`: ensemble and write quorum.
+/// `size` is the ensemble size and the write quorum.
 fn check_new(policy: &Policy, size: (usize, usize), own: Option<&str>, from: &str, expected: &str) {
     let (standing, own) = (standing(from, policy), own.map(|own| Location::parse(own).unwrap()));
     let placement = Placement {
@@ -69,7 +72,8 @@ fn check_new(policy: &Policy, size: (usize, usize), own: Option<&str>, from: &st
     assert_eq!(found, expected, "{policy:?} {size:?} {own:?} from {from}");
 }
 
-/// `position`: the one in `ensemble` that needs a successor. All bookies of the ensemble still run; those in `/x` are excluded.
+/// Replaces the bookie at `position` in `ensemble`. All bookies of the ensemble are still candidates; those in `/x` are
+/// excluded.
 fn check_successor(policy: &Policy, write: usize, ensemble: &str, position: usize, from: &str, expected: &str) {
     let (members, standing) = (standing(ensemble, policy), standing(&format!("{ensemble} {from}"), policy));
     let members: Vec<_> = members.iter().map(|Standing { bookie, at, .. }| (bookie, at)).collect();
@@ -90,10 +94,10 @@ fn racks_are_spread() {
     check_new(policy, (2, 2), None, "a a b", "a b, b a");
     check_new(policy, (1, 1), None, "a b", "a, b");
     check_new(policy, (3, 3), None, "a a a b c", "a b c, a c b, b a c, b c a, c a b, c b a");
-    // Quorums reach around the end of the ensemble.
+    // Write quorums wrap around the end of the ensemble.
     check_new(policy, (4, 2), None, "a a b b", "a b a b, b a b a");
     check_new(policy, (3, 2), None, "a a b b", "a b a*, a b b*, b a a*, b a b*");
-    // `b c` looks as good as any other beginning, and leads nowhere.
+    // `b c` looks as good as any other start but is a dead end, so the search must backtrack.
     check_new(policy, (4, 2), None, "a a b c", "a b a c, a c a b, b a c a, c a b a");
 }
 
@@ -138,7 +142,7 @@ fn regions_count_before_racks() {
     check_new(policy, (4, 4), None, "w1 w1 w2 e1 e1 e1", balanced);
     let strict = &Policy::RegionAware { regions: enforced(2), racks: at_least(2) };
     check_new(strict, (2, 2), None, "w1 w2", "1 of 2");
-    // Racks of regions do not count as regions for who looks at racks alone.
+    // The rack-aware policy ignores the region part of a location.
     check_new(&Policy::default(), (2, 2), Some("/w/1"), "w1 w2 e1", "w1 e1, w1 w2");
 }
 
@@ -174,7 +178,7 @@ fn who_failed_comes_back_if_there_is_no_other_way() {
 fn an_enforced_minimum_counts_where_something_changes() {
     let policy = &Policy::RackAware { racks: enforced(2) };
     check_successor(policy, 2, "a x", 1, "a", "0 of 1");
-    // The first two were together before.
+    // The first two bookies already shared a rack.
     check_successor(policy, 2, "a a b c", 3, "b d", "d*");
 }
 
@@ -199,7 +203,7 @@ fn several_successors_at_once() {
     check("a b c", &[0, 1], "d", "1 of 2");
 }
 
-/// Where the bookies of `ensemble` stand afterwards, over many tries; `w1` and so on as everywhere here.
+/// `expected` is the locations of the improved ensemble over many seeds, in the notation of `TestBookie`.
 #[test]
 fn an_ensemble_is_improved_by_few_moves() {
     let check = |policy: &Policy, write: usize, ensemble: &str, from: &str, expected: &str| {
@@ -228,7 +232,7 @@ fn an_ensemble_is_improved_by_few_moves() {
     check(racks, 3, "a a a", "a b c", "a a b, a a c");
     check(racks, 2, "a a a a", "b b b", "a b a b");
     check(racks, 2, "a b b a", "a b", "a b a b");
-    // There is no other rack, or not enough of it.
+    // There is no other rack, or it has too few bookies.
     check(racks, 2, "a a", "a a", "a a");
     check(racks, 2, "a a a a", "b", "a a a a");
     check(&Policy::Random, 2, "a a", "b", "a a");
@@ -259,7 +263,7 @@ fn how_well_an_ensemble_is_spread() {
     check(zones, 2, "a1 -", Adherence::Fails);
 }
 
-/// A cluster, where each bookie stands in one of four racks of two regions, and what is asked of it.
+/// A cluster in which each bookie is in one of four racks of two regions, and the placement requirements.
 #[derive(Clone, Debug)]
 struct Case {
     places: Vec<Location>,
@@ -293,7 +297,7 @@ impl Case {
         Policy::RegionAware { regions: minimum(self.regions), racks: minimum(self.racks) }
     }
 
-    /// Whether all write quorums adhere in which one of the positions is.
+    /// Whether all write quorums that contain one of `positions` adhere to the policy.
     fn adheres(&self, ensemble: &[&Location], positions: &[usize]) -> bool {
         (0..self.size as i64).all(|entry| {
             let quorum: Vec<_> = quorums(self.size, self.write).write_set(EntryId(entry)).collect();
@@ -304,7 +308,7 @@ impl Case {
         })
     }
 
-    /// Tries out whether anybody at all could stand at `open`, so that `positions` adhere.
+    /// Checks by brute force whether any assignment of `free` to the `open` positions makes `positions` adhere.
     fn is_possible<'a>(
         &self,
         ensemble: &mut [&'a Location],
@@ -323,7 +327,7 @@ impl Case {
         found
     }
 
-    /// `members`: of the ensemble so far; none for a new one. `open`: the positions that need somebody.
+    /// `members` is the current ensemble, empty for a new one. `open` lists the positions that need a bookie.
     fn check(&self, members: &[Location], open: &[usize]) {
         let named = |at: &Location, name: &str, number| (BookieId(format!("{name}:{number}")), at.clone());
         let free: Vec<_> = self.places.iter().enumerate().map(|(number, at)| named(at, "free", number)).collect();
@@ -352,9 +356,9 @@ impl Case {
         assert_eq!(result.is_ok(), is_enough && (can_adhere || !self.is_enforced), "{result:?}");
         let Ok(placed) = result else { return };
         assert_eq!(placed.bookies.len(), open.len());
-        assert_eq!(placed.bookies.iter().collect::<BTreeSet<_>>().len(), open.len(), "somebody was taken twice");
+        assert_eq!(placed.bookies.iter().collect::<BTreeSet<_>>().len(), open.len(), "a bookie was chosen twice");
         for (position, bookie) in open.iter().zip(&placed.bookies) {
-            ensemble[*position] = &free.iter().find(|(id, _)| id == bookie).expect("nobody else is chosen").1;
+            ensemble[*position] = &free.iter().find(|(id, _)| id == bookie).expect("only free bookies are chosen").1;
         }
         assert_eq!(self.adheres(&ensemble, open), can_adhere);
         let all: Vec<_> = (0..self.size).collect();

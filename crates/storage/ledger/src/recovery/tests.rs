@@ -1,11 +1,22 @@
-//! Tables over recovery: what the bookies of the last ensemble hold, and where the ledger therefore ends.
+//! Table tests of recovery: given what the bookies of the last ensemble hold, where does the ledger end?
 //!
-//! A bookie's words: `3`: holds entry 3; `3X`: held it once, and cannot read it now; `3D`: may have held it, and more behind it; `3B`: returns it with a wrong byte; `L3`:
-//! knows 3 as explicit LAC; `?`: cannot be reached; `h`: hangs, so that no answer ever comes; `u`: lost its state; `w`: cannot write;
-//! `l`: answers after the first fence only.
-//! Entry n has the LAC n-2 in its header, and the ledger has 10 bytes more up to each entry.
-//! Outcome: `lost 3`: entry 3 stays in the ledger, although nobody can read it; `b<3`: entry 3 is given to bookie b, which did not hold it, `b<<3`: to its successor; `end 3 40`: the ledger ends at entry 3 with 40 bytes; `fence b`, `read b 3`, `bad b`,
-//! `write b 3`: recovery fails for what that bookie answered.
+//! A bookie is described by these words:
+//! - `3`: holds entry 3.
+//! - `3X`: held entry 3, which is now corrupt.
+//! - `3D`: may have held entry 3 and later entries.
+//! - `3B`: returns entry 3 with a wrong byte.
+//! - `L3`: has the explicit LAC 3.
+//! - `?`: is unreachable.
+//! - `h`: hangs and never answers.
+//! - `u`: has lost its state.
+//! - `w`: cannot write.
+//! - `l`: fails the first fence request and answers afterwards.
+//!
+//! Entry n has the LAC n-2 in its header, and each entry adds 10 bytes to the ledger. The outcome is described by:
+//! - `lost 3`: entry 3 stays in the ledger although it cannot be read.
+//! - `b<3`: entry 3 is written to bookie b, which did not hold it; `b<<3`: it is written to the replacement of b.
+//! - `end 3 40`: the ledger ends at entry 3 with 40 bytes.
+//! - `fence b`, `read b 3`, `bad b`, `write b 3`: recovery fails because of that response from bookie b.
 
 use std::collections::VecDeque;
 
@@ -25,10 +36,10 @@ fn one_bookie() {
     check("", "end -1 0");
     check("0", "end 0 10");
     check("0 1 2 3", "end 3 40");
-    // What lies behind a hole was never acknowledged: confirmation is in order.
+    // An entry after a gap was never acknowledged, because entries are confirmed in order.
     check("0 1 3", "end 1 20");
     check("0 1 2 3 L3", "end 3 40");
-    // Confirmed by an explicit LAC, so its absence is no end but a loss.
+    // An explicit LAC confirms entry 3, so its absence is a loss and not the end of the ledger.
     check("0 1 2 L3", "read a 3");
     check("?", "fence a");
 }
@@ -42,7 +53,7 @@ fn only_proof_of_absence_is_an_end() {
     check("0 1 u", "read a 0");
 }
 
-/// Its length counts up to the last entry that can be read.
+/// The ledger's length is that of the last readable entry.
 #[test]
 fn what_everybody_lost_stays_in_the_ledger() {
     let one = |bookie, expected| check((1, 1, 1), 0, [bookie], expected);
@@ -65,13 +76,15 @@ fn one_entry_needs_both_of_two() {
     let check = |bookies: [&str; 2], expected| check((2, 2, 2), 0, bookies, expected);
     check(["0 1 2", "0 1 2"], "end 2 30");
     check(["0 1 2", "0 1"], "b<2 end 2 30");
-    // It was not acknowledged, and does no harm if its holder answers first. (The first of an entry's write set does here.)
+    // Entry 2 was not acknowledged, so keeping it is harmless but not required. (Here the first bookie of the write set
+    // answers first.)
     check(["0 1", "0 1 2"], "end 1 20");
     check(["0 1", "0 2"], "end 0 10");
     check(["0 1 2", "0 1X 2"], "b<1 end 2 30");
     check(["0 1 2", "0 1B 2"], "b<1 end 2 30");
     check(["0 1 2", "0 1 w"], "b<2 write b 2");
-    // One fenced bookie is enough: no add can get two acks. One proof of absence is, too: entry 2 had not both.
+    // One fenced bookie is enough, because no add can get two acks. One proof of absence is enough too: entry 2 cannot
+    // have had both.
     check(["0 1", "?"], "b<0 write b 0");
     check(["", "?"], "end -1 0");
     check(["", "0X"], "end -1 0");
@@ -103,7 +116,7 @@ fn two_of_three() {
     let check = |bookies: [&str; 3], expected| check((3, 3, 2), 0, bookies, expected);
     check(["0 1", "0 1", "?"], "c<0 c<1 end 1 20");
     check(["0", "0 1", ""], "c<0 c<1 a<1 end 1 20");
-    // Two of three lack entry 1, so that it does not matter who else holds it.
+    // Two of three bookies lack entry 1, so it does not matter whether the third holds it.
     check(["0 1", "0", ""], "c<0 end 0 10");
     check(["0 1X", "0", "0"], "end 0 10");
     check(["0 1X", "0", "?"], "c<0 read a 1");
@@ -113,7 +126,7 @@ fn two_of_three() {
 fn later_segments_start_behind_what_is_confirmed() {
     let check = |bookie, expected| check((1, 1, 1), 5, [bookie], expected);
     check("5 6", "end 6 70");
-    // Nothing in this segment: the end lies in the one before (served by the same bookie here).
+    // This segment is empty, so the end is in the previous one (served by the same bookie here).
     check("4", "end 4 50");
     check("", "read a 4");
 }
@@ -123,7 +136,7 @@ fn others_take_what_bookies_do_not() {
     let check = |bookies: [&str; 2], spares, expected| check_with_spares((2, 2, 2), 0, bookies, spares, expected);
     check(["0 1", "?"], 1, "b<0 b<<0 b<<1 end 1 20");
     check(["0 1 2", "0 1 w"], 1, "b<2 b<<2 end 2 30");
-    // What the writer gave to b does not count any more: its successor must have it.
+    // Entries that the writer sent to b no longer count: its replacement must have them.
     check(["0 1 2 3", "0 1 3 w"], 1, "b<2 b<<2 b<<3 end 3 40");
     check_with_spares((3, 3, 2), 0, ["0", "?", "w"], 1, "b<0 c<0 b<<0 end 0 10");
 }
@@ -136,8 +149,8 @@ fn nobody_waits_for_a_bookie_that_hangs() {
     check(["", "h", ""], "end -1 0");
 }
 
-/// Bookie c does not know yet that the ledger is fenced. That it lacks an entry proves nothing then: it would take it from the
-/// writer, which has the ack of a already.
+/// Bookie c does not know yet that the ledger is fenced, so its lack of an entry proves nothing: it would still accept
+/// the entry from the writer, which already has the ack of a.
 #[test]
 fn only_who_is_fenced_proves_an_absence() {
     check((3, 3, 2), 0, ["0 1", "0", "l"], "c<0 end 0 10");
@@ -187,7 +200,7 @@ fn check_with_spares<const N: usize>(
             }
             RecoveryEffect::Add { bookie, op } => {
                 assert!(op.recovery, "a fenced bookie takes recovery adds only");
-                assert_eq!(op.bytes.to_bytes(), entry_bytes(op.entry.0), "given on byte for byte");
+                assert_eq!(op.bytes.to_bytes(), entry_bytes(op.entry.0), "entries are copied byte for byte");
                 if !bookies[bookie].entries.contains(&op.entry.0) {
                     log.push(format!("{}<{}", name(bookie), op.entry));
                 }
@@ -227,7 +240,7 @@ struct FakeBookie {
     hangs: bool,
     lost_state: bool,
     read_only: bool,
-    /// Fences that it does not hear.
+    /// Number of fence requests that fail before one succeeds.
     deaf_to: usize,
     is_fenced: bool,
 }
@@ -271,7 +284,7 @@ impl FakeBookie {
         if self.silent {
             return Err(BookieError::Gone { ledger: LEDGER });
         }
-        assert!(self.is_fenced, "a bookie is asked that takes entries of the writer still");
+        assert!(self.is_fenced, "recovery reads from a bookie that is not fenced");
         if self.lost_state {
             return Err(BookieError::UnknownLedgerState { ledger: LEDGER, detail: "folder lost".into() });
         }

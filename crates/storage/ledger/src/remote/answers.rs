@@ -1,4 +1,4 @@
-//! What a bookie's answers mean to the ledger client: the one place that knows both words.
+//! Maps the status codes of the wire protocol to `BookieError`. No other module of the client knows both.
 
 use std::sync::Arc;
 
@@ -6,10 +6,10 @@ use bookkeeper_proto::wire::Status;
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 use bytes::Bytes;
 
-/// Entries up to this size are copied out of the buffer they came in, so that they do not keep all of it.
+/// Entries up to this size are copied out of the receive buffer, so that they do not keep the whole buffer alive.
 const COPIED_BYTES: usize = 16 << 10;
 
-/// The answer to something that writes: whatever is not clear may have been written.
+/// Maps the status of a write request. After an unclear status, the data may have been written.
 pub(super) fn adding(ledger: LedgerId, entry: EntryId, status: Status, at: &Arc<str>) -> Result<(), BookieError> {
     match common(ledger, entry, status) {
         Ok(known) => known,
@@ -17,7 +17,7 @@ pub(super) fn adding(ledger: LedgerId, entry: EntryId, status: Status, at: &Arc<
     }
 }
 
-/// The answer to something that reads.
+/// Maps the status of a read request.
 pub(super) fn reading(ledger: LedgerId, entry: EntryId, status: Status, at: &Arc<str>) -> Result<(), BookieError> {
     match common(ledger, entry, status) {
         Ok(known) => known,
@@ -25,7 +25,7 @@ pub(super) fn reading(ledger: LedgerId, entry: EntryId, status: Status, at: &Arc
     }
 }
 
-/// What a status means whatever was asked for, or why it does not tell.
+/// Maps the statuses that mean the same for every request. For the others, returns `Err` with a description.
 fn common(ledger: LedgerId, entry: EntryId, status: Status) -> Result<Result<(), BookieError>, Arc<str>> {
     Ok(Err(match status {
         Status::Ok => return Ok(Ok(())),
@@ -33,15 +33,15 @@ fn common(ledger: LedgerId, entry: EntryId, status: Status) -> Result<Result<(),
         Status::NoEntry => BookieError::NoEntry { ledger, entry },
         Status::Fenced => BookieError::Fenced { ledger },
         Status::Unauthorized => BookieError::Unauthorized { ledger },
-        Status::ReadOnly => BookieError::ReadOnly { ledger, reason: "it says so".into() },
+        Status::ReadOnly => BookieError::ReadOnly { ledger, reason: "reported by the bookie".into() },
         Status::TooManyRequests => BookieError::TooManyRequests { ledger },
-        Status::UnknownLedgerState => BookieError::UnknownLedgerState { ledger, detail: "the bookie says so".into() },
-        Status::BadRequest => BookieError::BadRequest { ledger, detail: "the bookie refused it".into() },
+        Status::UnknownLedgerState => BookieError::UnknownLedgerState { ledger, detail: "reported by the bookie".into() },
+        Status::BadRequest => BookieError::BadRequest { ledger, detail: "the bookie rejected the request".into() },
         Status::BadVersion => {
-            BookieError::BadRequest { ledger, detail: "the bookie does not speak this version of the protocol".into() }
+            BookieError::BadRequest { ledger, detail: "the bookie does not support this protocol version".into() }
         }
-        Status::Io => return Err("the bookie could not use its disk".into()),
-        Status::Other(number) => return Err(format!("the bookie answered {number}, which means nothing").into()),
+        Status::Io => return Err("the bookie reported an I/O error".into()),
+        Status::Other(number) => return Err(format!("the bookie returned unknown status code {number}").into()),
     }))
 }
 

@@ -1,4 +1,4 @@
-//! One connection to a bookie over its life: closed, being opened, open, and closed again.
+//! The lifecycle of one connection to a bookie: connecting, serving requests, and reconnecting.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use super::connection;
 use super::pending::{AddInFlight, InFlight, Key, Pending, Waiter};
 use super::{Place, Protocol, RemoteConfig};
 
-/// Why a request has no answer.
+/// Why a request got no response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Lost {
-    /// It was not sent: too much is under way.
+    /// The request was not sent because too many bytes are in flight.
     Full,
-    /// The connection broke or could not be opened, or no answer came in time: whether it was done is not known.
+    /// The connection broke or could not be opened, or the request timed out. The outcome is unknown.
     Gone,
-    /// It cannot be said in this channel's version of the protocol; it was not sent.
+    /// The request was not sent because this channel's protocol version cannot express it.
     NoSuchRequest(&'static str),
 }
 
@@ -36,28 +36,28 @@ impl Lost {
     }
 }
 
-/// A handle to the connection; the last one closes it.
+/// The handle of a connection. Dropping it closes the connection.
 pub(super) struct Channel {
     pub(super) shared: Arc<Shared>,
 }
 
-/// What the handle and the task of the connection share.
+/// State shared between the handle and the connection's task.
 pub(super) struct Shared {
     pub(super) place: Arc<Place>,
-    /// Of the bookie, for errors and logs.
+    /// The bookie's name in errors and logs.
     pub(super) name: Arc<str>,
     pub(super) protocol: Protocol,
     pub(super) config: RemoteConfig,
     runtime: Handle,
     state: Mutex<State>,
-    /// There is something to write, or the handle is gone.
+    /// Notified when there is output to write or the handle is dropped.
     pub(super) wake: Notify,
 }
 
 #[derive(Default)]
 struct State {
     life: Life,
-    /// Attempts to connect that have failed since the last that did not.
+    /// Number of consecutive failed connection attempts.
     failures: u32,
     is_dropped: bool,
     next_txn: u64,
@@ -69,9 +69,9 @@ struct State {
 enum Life {
     #[default]
     Closed,
-    /// An attempt failed; no other is made before that time.
+    /// A connection attempt failed, and no other is made before this time.
     Pausing(Instant),
-    /// A task connects, or serves the connection. Requests wait in `output` for it.
+    /// A task is connecting or serving the connection. Requests wait for it in `output`.
     Served,
 }
 
@@ -81,7 +81,8 @@ impl Channel {
         Channel { shared: Arc::new(Shared { place, name, protocol, config, runtime, state, wake }) }
     }
 
-    /// Posts a request; the answer can be awaited. It is posted when this returns, not when the future is polled.
+    /// Submits a request and returns a future for the response. The request is queued when this returns, not when the
+    /// future is polled.
     pub(super) fn ask(
         &self,
         priority: u32,
@@ -109,12 +110,12 @@ impl Shared {
     fn post(self: &Arc<Self>, priority: u32, request: Request, waiter: Waiter, timeout: Duration) {
         match self.take_in(priority, request, waiter, timeout) {
             Ok(()) => self.wake.notify_one(),
-            // Outside of the lock: a sink is foreign code.
+            // The lock is released here, because a sink runs the caller's code.
             Err((waiter, lost)) => finish(vec![(waiter, Err(lost))], &self.name),
         }
     }
 
-    /// Writes the request behind those that wait to be sent, and sees to it that somebody sends it.
+    /// Appends the request to the output, and spawns the connection's task if none is running.
     fn take_in(
         self: &Arc<Self>,
         priority: u32,
@@ -146,7 +147,7 @@ impl Shared {
             }
         };
         let Some(key) = Key::of_request(envelope, &request) else {
-            return Err((waiter, Lost::NoSuchRequest("it needs version 3 of the protocol")));
+            return Err((waiter, Lost::NoSuchRequest("the request needs protocol version 3")));
         };
         let frame = RequestFrame { envelope, priority, request };
         if let Err(error) = encode_request(&frame, &mut state.output) {
@@ -156,7 +157,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Exchanges an empty output for what is to be written; `None`: the handle is gone.
+    /// Swaps an empty buffer for the pending output. Returns `None` if the handle was dropped.
     pub(super) fn take_output(&self, empty: Output) -> Option<Output> {
         let mut state = self.state.lock();
         (!state.is_dropped).then(|| std::mem::replace(&mut state.output, empty))
@@ -166,13 +167,13 @@ impl Shared {
         self.state.lock().failures = 0;
     }
 
-    /// Hands answers to those who wait for them: one lock and one call per sink for all that came together.
+    /// Delivers responses to their waiters, with one lock and one call per sink for responses that arrived together.
     pub(super) fn answered(&self, responses: impl Iterator<Item = (Key, Response)>) {
         let mut served = Vec::new();
         {
             let mut state = self.state.lock();
             for (key, response) in responses {
-                // Nobody waits any more for an answer that comes after its time.
+                // A response that arrives after its request timed out has no waiter.
                 if let Some(request) = state.pending.answered(key) {
                     served.push((request.waiter, Ok(response)));
                 }
@@ -186,7 +187,7 @@ impl Shared {
         finish(late.into_iter().map(|request| (request.waiter, Err(Lost::Gone))).collect(), &self.name);
     }
 
-    /// The connection is over, or could not be opened. Everything under way ends with it.
+    /// Records that the connection closed or could not be opened, and fails all outstanding requests.
     pub(super) fn closed(&self, was_connected: bool, now: Instant) {
         let lost = {
             let mut state = self.state.lock();
@@ -202,14 +203,14 @@ impl Shared {
     }
 }
 
-/// Tells those who wait how it ended; adds of one sink that stand together in one call.
+/// Delivers results to their waiters. Consecutive adds with the same sink are delivered in one call.
 fn finish(ended: Vec<(Waiter, Result<Response, Lost>)>, name: &Arc<str>) {
     let mut batch: Vec<AddDone> = Vec::new();
     let mut batch_sink = None;
     for (waiter, result) in ended {
         match waiter {
             Waiter::Reply(sender) => {
-                // A caller that no longer listens is none.
+                // The send fails only if the caller no longer waits.
                 let _ = sender.send(result);
             }
             Waiter::Add(AddInFlight { ledger, entry, owner, seat, body, sink }) => {

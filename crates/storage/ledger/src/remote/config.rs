@@ -1,36 +1,38 @@
+//! Settings for connections to remote bookies.
+
 use std::time::Duration;
 
 use bookkeeper_proto::wire::DEFAULT_MAX_FRAME_BYTES;
 
 use super::ClientTls;
 
-/// How ordinary requests are spoken.
+/// The protocol version for ordinary requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Protocol {
-    /// Lean, and what Pulsar's brokers speak.
+    /// The compact version, which Pulsar brokers use.
     V2,
     V3,
 }
 
-/// How a bookie is talked to. The defaults are right for a broker; see the fields.
+/// Settings for the connections to one bookie. The defaults suit a broker.
 #[derive(Clone, Debug)]
 pub struct RemoteConfig {
     pub protocol: Protocol,
-    /// Connections for ordinary requests, at least 1.
+    /// Number of connections for ordinary requests, at least 1.
     pub channels: usize,
-    /// An add, force or explicit LAC without an answer for that long has an unknown outcome.
+    /// Timeout of an add, force or explicit LAC. After a timeout the outcome is unknown.
     pub add_timeout: Duration,
-    /// A read without an answer for that long has failed.
+    /// Timeout of a read.
     pub read_timeout: Duration,
     pub connect_timeout: Duration,
-    /// The pause after the first failure to connect; it doubles with each further one.
+    /// The backoff after the first failed connection attempt. It doubles with each further failure.
     pub first_pause: Duration,
     pub longest_pause: Duration,
-    /// Bytes of entries that adds under way may hold on each connection; an add beyond is refused.
+    /// Maximum entry bytes of the adds in flight on each connection. Further adds are refused.
     pub max_add_bytes: usize,
-    /// Bytes that reads under way may bring; further ones wait.
+    /// Maximum response bytes of the reads in flight. Further reads wait.
     pub max_read_bytes: usize,
-    /// `None`: in clear text.
+    /// TLS settings; `None` for plaintext connections.
     pub tls: Option<ClientTls>,
     /// The largest frame in bytes, its length word included; the bookie's `nettyMaxFrameSizeBytes`.
     pub max_frame_bytes: usize,
@@ -55,7 +57,7 @@ impl Default for RemoteConfig {
 }
 
 impl RemoteConfig {
-    /// With what must not be zero made as small as it may be.
+    /// Raises values that must not be zero to their minimum.
     pub(super) fn checked(mut self) -> RemoteConfig {
         self.channels = self.channels.max(1);
         self.first_pause = self.first_pause.max(Duration::from_millis(1));
@@ -63,7 +65,7 @@ impl RemoteConfig {
         self
     }
 
-    /// The pause before the next attempt, after that many failed in a row.
+    /// The backoff before the next connection attempt, after `failures` consecutive failures.
     pub(super) fn pause_after(&self, failures: u32) -> Duration {
         let doubled = self.first_pause.saturating_mul(1 << failures.saturating_sub(1).min(20));
         doubled.min(self.longest_pause)

@@ -1,4 +1,4 @@
-//! Moves the bytes of one connection.
+//! The socket I/O of one connection to a bookie.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use super::channel::Shared;
 use super::pending::Key;
 
-/// Room made in the read buffer when it has less.
+/// Bytes reserved in the read buffer when its free space runs low.
 const READ_BYTES: usize = 64 << 10;
-/// Slices of one vectored write.
+/// Maximum number of slices in one vectored write.
 const SLICES: usize = 64;
-/// How often is looked for requests that have waited too long.
+/// Interval between checks for requests that have timed out.
 const LOOK_FOR_LATE: Duration = Duration::from_millis(500);
 
-/// Connects and serves the connection to its end.
+/// Connects to the bookie and serves the connection until it closes.
 pub(super) async fn serve(shared: Arc<Shared>) {
     let connected = timeout(shared.config.connect_timeout, connect(&shared)).await;
     let was_connected = match connected {
@@ -46,7 +46,7 @@ pub(super) async fn serve(shared: Arc<Shared>) {
             false
         }
         Err(_) => {
-            tracing::debug!(bookie = %shared.name, "connecting to bookie took too long");
+            tracing::debug!(bookie = %shared.name, "timeout while connecting to bookie");
             false
         }
     };
@@ -68,9 +68,9 @@ async fn connect(shared: &Shared) -> io::Result<Stream> {
     }
 }
 
-/// Returns why it ended.
+/// Serves both halves of the connection and returns the error that ended it.
 async fn serve_halves(shared: &Shared, read: impl AsyncRead + Unpin, write: impl AsyncWrite + Unpin) -> io::Error {
-    // Whichever ends first ends the connection; what the others were doing is lost with it.
+    // The first branch to finish ends the connection, and the work of the others is discarded with it.
     tokio::select! {
         error = receive(shared, read) => error,
         error = send(shared, write) => error,
@@ -92,7 +92,7 @@ async fn receive(shared: &Shared, mut read: impl AsyncRead + Unpin) -> io::Error
             Err(error) => return error,
         }
         let broken = take_frames(&cutter, &mut buffer, &mut answers).err();
-        // What came before the broken frame is good.
+        // The responses before a malformed frame are valid.
         shared.answered(answers.drain(..));
         if let Some(error) = broken {
             return io::Error::new(ErrorKind::InvalidData, error);
@@ -101,7 +101,7 @@ async fn receive(shared: &Shared, mut read: impl AsyncRead + Unpin) -> io::Error
     }
 }
 
-/// Takes all whole frames off the buffer.
+/// Decodes and removes all complete frames from the buffer.
 fn take_frames(
     cutter: &FrameCutter,
     buffer: &mut BytesMut,
@@ -109,13 +109,14 @@ fn take_frames(
 ) -> Result<(), WireError> {
     while let Some(frame) = cutter.cut(buffer)? {
         let ResponseFrame { envelope, response } = decode_response(frame)?;
-        // An answer to something that nobody can have asked is passed over.
+        // A response of a kind that this client never requests is ignored.
         answers.extend(Key::of_response(envelope, &response).map(|key| (key, response)));
     }
     Ok(())
 }
 
-/// A frame that has begun will be read into one piece of memory of its size, not of twice that.
+/// Reserves the rest of a partly received frame, so that the buffer grows to the frame's size rather than to twice
+/// that.
 fn make_room_for_frame(cutter: &FrameCutter, buffer: &mut BytesMut) {
     if let Ok(Some(frame_bytes)) = cutter.front_len(buffer) {
         buffer.reserve(frame_bytes.saturating_sub(buffer.len()));
@@ -142,7 +143,7 @@ async fn send(shared: &Shared, mut write: impl AsyncWrite + Unpin) -> io::Error 
                 Err(error) => return error,
             }
         }
-        // TLS keeps what it has encrypted until then.
+        // TLS buffers encrypted data until it is flushed.
         if let Err(error) = write.flush().await {
             return error;
         }

@@ -1,15 +1,16 @@
-//! A bookie behind a socket: the client's side of the BookKeeper protocol.
+//! The client side of the BookKeeper wire protocol.
 //!
-//! [`RemoteBookie`] owns the connections to one bookie and turns calls into requests; `channel` is one connection with its
-//! life (opened when first used, opened again after a failure, with growing pauses), `pending` decides which answer belongs to which request,
-//! `connection` moves bytes (`tls` encrypts them), `answers` translates what a bookie says into errors, `resolve` finds out where a bookie is.
+//! [`RemoteBookie`] owns the connections to one bookie and turns calls into requests. `channel` manages one connection,
+//! which is opened on first use and reopened with backoff after a failure. `pending` matches responses to requests,
+//! `connection` does the socket I/O, `tls` sets up TLS, `answers` maps status codes to errors, and `resolve` finds a
+//! bookie's address.
 //!
-//! Ordinary requests travel in the configured version of the protocol. What only version 3 can say (reading the LAC, forcing,
-//! listing entries, …) and fencing go over a connection of their own: a Java bookie that has seen version 2 on a connection
-//! understands nothing else on it. Fences are among them because version 2 cannot tell the answer to a fencing read
-//! from the answer to a plain read of the same entry, and only the former promises a durable fence.
+//! Ordinary requests use the configured protocol version. Requests that exist only in version 3 (reading the LAC,
+//! forcing, listing entries, …) and fences use a separate connection, because a Java bookie that has seen version 2 on
+//! a connection accepts nothing else on it. Fences use version 3 because version 2 cannot distinguish the response to a
+//! fencing read from the response to a plain read of the same entry, and only the former guarantees a durable fence.
 //!
-//! Unlike the rest of this crate, this module needs a tokio runtime.
+//! Unlike most of this crate, this module needs a tokio runtime.
 
 mod answers;
 mod channel;
@@ -43,34 +44,33 @@ use self::channel::Channel;
 use self::pending::AddInFlight;
 use crate::{BookieAccess, ExplicitLac};
 
-/// Single reads that are under way for one call, where the bookie cannot read several entries at once.
+/// Number of single-entry reads that one call keeps in flight if the bookie does not support batch reads.
 const READ_AHEAD: i64 = 16;
 
-/// The connections to one bookie.
-///
-/// Dropping it closes them; requests without an answer end with [`BookieError::Gone`].
+/// Dropping this value closes them; outstanding requests then fail with [`BookieError::Gone`].
 pub struct RemoteBookie {
-    /// For errors.
+    /// The bookie's name in error messages.
     name: Arc<str>,
     config: RemoteConfig,
-    /// For ordinary requests. A ledger's requests all take the same one, so that adds keep their order.
+    /// Connections for ordinary requests. All requests of a ledger use the same one, so that adds keep their order.
     channels: Vec<Channel>,
-    /// For what needs version 3; `None`: the ordinary ones speak it.
+    /// The connection for requests that need version 3; `None` if the ordinary connections use version 3.
     v3: Option<Channel>,
-    /// KiB that answers to reads under way may bring together.
+    /// Limits the total response size of the reads in flight. One permit is one KiB.
     reads: Semaphore,
-    /// Cleared when the bookie turns out not to know BATCH_READ.
+    /// Whether to use BATCH_READ. Cleared when the bookie turns out not to support it.
     reads_batches: AtomicBool,
     next_batch: AtomicI64,
 }
 
 impl RemoteBookie {
-    /// `address`: `host:port`. Nothing is connected before the first request. The connections are served by `runtime`.
+    /// Creates a client for the bookie at `address` (`host:port`). Connections are opened on the first request and run
+    /// on `runtime`.
     pub fn new(address: &str, config: RemoteConfig, runtime: &Handle) -> RemoteBookie {
         RemoteBookie::at(Place::Fixed(address.into()), config, runtime)
     }
 
-    /// The same, but each connection leads to where the bookie is then.
+    /// Like [`Self::new`], but `source` supplies the bookie's current address for each new connection.
     pub(crate) fn at(place: Place, config: RemoteConfig, runtime: &Handle) -> RemoteBookie {
         let (name, place) = (place.name(), Arc::new(place));
         let config = config.checked();
@@ -86,46 +86,48 @@ impl RemoteBookie {
         }
     }
 
-    /// Everything that was journalled before is durable on return, as far as `ledger` is concerned.
+    /// Makes everything that the bookie has journalled for `ledger` so far durable.
     pub async fn force(&self, ledger: LedgerId) -> Result<(), BookieError> {
         let timeout = self.config.add_timeout;
         let response = self.ask(self.v3(ledger), ledger, 0, Request::ForceLedger { ledger }, timeout).await?;
         adding(ledger, EntryId::NONE, response.status(), &self.name)
     }
 
-    /// Which of the ledger's entries the bookie holds. A Java bookie with `DbLedgerStorage` never answers.
+    /// Lists the entries of the ledger that the bookie holds. A Java bookie with `DbLedgerStorage` never answers this
+    /// request.
     pub async fn list_entries(&self, ledger: LedgerId) -> Result<Availability, BookieError> {
         let request = Request::ListEntries { ledger };
         let response = self.ask(self.v3(ledger), ledger, 0, request, self.config.read_timeout).await?;
         reading(ledger, EntryId::NONE, response.status(), &self.name)?;
         let Response::ListEntries { entries: Some(entries), .. } = response else {
-            return Err(self.strange(ledger, "it sent no list"));
+            return Err(self.strange(ledger, "the response contains no entry list"));
         };
         Availability::decode(&entries).map_err(|error| self.strange(ledger, &error.to_string()))
     }
 
-    /// Total and free bytes of the disks that ledgers lie on.
+    /// Returns the total and free bytes of the bookie's ledger disks.
     pub async fn info(&self) -> Result<BookieInfo, BookieError> {
-        // The request is about no ledger; errors need one to name.
+        // The request concerns no ledger, but errors need a ledger id.
         let ledger = LedgerId(0);
         let request = Request::BookieInfo(InfoRequest { total_disk: true, free_disk: true });
         let response = self.ask(self.v3(ledger), ledger, 0, request, self.config.read_timeout).await?;
         reading(ledger, EntryId::NONE, response.status(), &self.name)?;
         match response {
             Response::BookieInfo { info, .. } => Ok(info),
-            _ => Err(self.strange(ledger, "its answer is about something else")),
+            _ => Err(self.strange(ledger, "the response has an unexpected type")),
         }
     }
 
-    /// The entry with the highest id that the bookie holds.
+    /// Reads the entry with the highest id that the bookie holds.
     pub async fn last_entry(&self, ledger: LedgerId) -> Result<Bytes, BookieError> {
         self.read_one(ledger, EntryId::NONE).await
     }
 
-    /// Entries from `first` on, `count` at most, as many as come in one answer of `max_bytes`; version 2 only.
+    /// Reads at most `count` entries starting at `first`, as many as fit into one response of `max_bytes`. Protocol
+    /// version 2 only.
     ///
     /// # Errors
-    /// Those of entry `first`. [`BookieError::Gone`] also when the bookie does not know the request.
+    /// Fails if entry `first` cannot be read. A bookie that does not support the request causes [`BookieError::Gone`].
     async fn read_batch(
         &self,
         ledger: LedgerId,
@@ -144,11 +146,11 @@ impl RemoteBookie {
         let response = self.ask(self.channel(ledger), ledger, 0, request, self.config.read_timeout).await?;
         reading(ledger, first, response.status(), &self.name)?;
         match response {
-            // Entries beyond the wanted ones, or none, are against the protocol.
+            // An empty response, or more entries than requested, violates the protocol.
             Response::BatchRead { entries, .. } if (1..=count as usize).contains(&entries.len()) => {
                 Ok(entries.into_iter().map(dense).collect())
             }
-            _ => Err(self.strange(ledger, "it sent another number of entries than it was asked for")),
+            _ => Err(self.strange(ledger, "the response contains no entries or more than requested")),
         }
     }
 
@@ -158,7 +160,8 @@ impl RemoteBookie {
         self.entry_of(ledger, entry, response)
     }
 
-    /// Single reads, several under way at once; stops before the first entry that cannot be read or does not fit.
+    /// Reads with several single-entry requests in flight. Stops before the first entry that cannot be read or does not
+    /// fit.
     async fn read_singly(
         &self,
         ledger: LedgerId,
@@ -198,7 +201,7 @@ impl RemoteBookie {
         reading(ledger, entry, response.status(), &self.name)?;
         match response {
             Response::Read { body: Some(body), .. } => Ok(dense(body)),
-            _ => Err(self.strange(ledger, "it sent no entry")),
+            _ => Err(self.strange(ledger, "the response contains no entry")),
         }
     }
 
@@ -221,13 +224,13 @@ impl RemoteBookie {
         self.v3.as_ref().unwrap_or_else(|| self.channel(ledger))
     }
 
-    /// Waits until the answer to a read of that size may come.
+    /// Waits until the budget for read responses has capacity for `bytes`.
     async fn room_for(&self, bytes: usize) -> SemaphorePermit<'_> {
         let share = kib(bytes.min(self.config.max_frame_bytes)).min(kib(self.config.max_read_bytes));
         self.reads.acquire_many(share).await.expect("the semaphore is never closed")
     }
 
-    /// The bookie answered something that the protocol does not allow.
+    /// Builds the error for a response that violates the protocol.
     fn strange(&self, ledger: LedgerId, what: &str) -> BookieError {
         BookieError::ReadFailed { ledger, file: self.name.clone(), detail: what.into() }
     }
@@ -239,10 +242,11 @@ fn kib(bytes: usize) -> u32 {
 
 #[async_trait]
 impl BookieAccess for RemoteBookie {
-    /// An add beyond [`RemoteConfig::max_add_bytes`] is refused with [`BookieError::TooManyRequests`]; it was not sent.
+    /// An add that exceeds [`RemoteConfig::max_add_bytes`] is not sent and fails with [`BookieError::TooManyRequests`].
     fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
         let AddOp { ledger, entry, key, recovery, bytes, owner, seat } = op;
-        // One dense copy is sent and handed back; an entry in one piece already is not copied.
+        // One contiguous buffer is both sent and returned to the sink. An entry that is already contiguous is not
+        // copied.
         let body = if bytes.head().is_empty() { bytes.payload().clone() } else { bytes.to_bytes() };
         let priority = if recovery { HIGH_PRIORITY } else { 0 };
         let request =
@@ -262,7 +266,7 @@ impl BookieAccess for RemoteBookie {
         let count = i32::try_from(last.0 - first.0 + 1).unwrap_or(i32::MAX);
         if count > 1 && self.reads_batches.load(Ordering::Relaxed) {
             match self.read_batch(ledger, first, count, max_bytes).await {
-                // A bookie that does not know the request closes the connection: ask in the way that all know.
+                // A bookie without BATCH_READ closes the connection, so fall back to single reads.
                 Err(BookieError::Gone { .. }) => {
                     let found = self.read_singly(ledger, first, last, max_bytes).await?;
                     self.reads_batches.store(false, Ordering::Relaxed);
@@ -281,9 +285,9 @@ impl BookieAccess for RemoteBookie {
         let body = match reading(ledger, EntryId::NONE, response.status(), &self.name) {
             Ok(()) => match response {
                 Response::Read { body: Some(body), .. } => dense(body),
-                _ => return Err(self.strange(ledger, "it sent no entry")),
+                _ => return Err(self.strange(ledger, "the response contains no entry")),
             },
-            // A Java bookie answers this before its fence is durable; what was journalled before a force is.
+            // A Java bookie reports an absence before its fence is durable. A force makes the journalled fence durable.
             Err(error) if error.proves_absence() => {
                 self.force(ledger).await?;
                 return Ok(Fenced { last_add_confirmed: EntryId::NONE, last_entry: None });
@@ -299,7 +303,7 @@ impl BookieAccess for RemoteBookie {
         let response = self.ask(self.v3(ledger), ledger, 0, request, self.config.read_timeout).await?;
         reading(ledger, EntryId::NONE, response.status(), &self.name)?;
         let Response::Read { max_lac, body: Some(body), .. } = response else {
-            return Err(self.strange(ledger, "it sent no entry"));
+            return Err(self.strange(ledger, "the response contains no entry"));
         };
         let header = EntryHeader::decode(&body).map_err(|error| self.strange(ledger, &error.to_string()))?;
         Ok(header.last_add_confirmed.max(max_lac.unwrap_or(EntryId::NONE)))
@@ -319,7 +323,7 @@ impl BookieAccess for RemoteBookie {
         reading(ledger, previous.next(), response.status(), &self.name)?;
         match response {
             Response::Read { max_lac, body, .. } => Ok((max_lac.unwrap_or(previous), body.map(dense))),
-            _ => Err(self.strange(ledger, "its answer is about something else")),
+            _ => Err(self.strange(ledger, "the response has an unexpected type")),
         }
     }
 
@@ -330,7 +334,7 @@ impl BookieAccess for RemoteBookie {
         adding(ledger, EntryId::NONE, response.status(), &self.name)
     }
 
-    /// Nothing to do: a bookie finds out by itself, from the metadata store, that a ledger is gone.
+    /// Does nothing: a remote bookie detects deleted ledgers through the metadata store.
     async fn forget(&self, _ledger: LedgerId) -> Result<(), BookieError> {
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! Which answer belongs to which request.
+//! Matches responses to requests.
 //!
-//! Version 3 numbers its requests. In version 2 an answer says what it is about (operation, ledger, entry), and several equal
-//! requests may be under way: any of their answers serves any of them.
+//! Version 3 of the protocol numbers its requests. In version 2 a response names only the operation, ledger and entry.
+//! Several identical requests may be in flight, and any of their responses completes any of them.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::channel::Lost;
 
-/// What ties an answer to its request.
+/// The key that matches a response to its request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Key {
     V3(u64),
@@ -26,7 +26,7 @@ pub(super) enum Key {
 }
 
 impl Key {
-    /// `None`: such a request is never sent in this version.
+    /// Returns `None` for a request that is never sent in this protocol version.
     pub(super) fn of_request(envelope: Envelope, request: &Request) -> Option<Key> {
         match (envelope, request) {
             (Envelope::V3 { txn, .. }, _) => Some(Key::V3(txn)),
@@ -38,7 +38,7 @@ impl Key {
         }
     }
 
-    /// `None`: nobody asked for such a thing.
+    /// Returns `None` for a kind of response that this client never requests in this protocol version.
     pub(super) fn of_response(envelope: Envelope, response: &Response) -> Option<Key> {
         match (envelope, response) {
             (Envelope::V3 { txn, .. }, _) => Some(Key::V3(txn)),
@@ -62,7 +62,7 @@ pub(super) struct AddInFlight {
     pub(super) sink: Arc<dyn AddSink>,
 }
 
-/// Who waits for an answer.
+/// The recipient of a response.
 pub(super) enum Waiter {
     Add(AddInFlight),
     Reply(oneshot::Sender<Result<Response, Lost>>),
@@ -70,23 +70,24 @@ pub(super) enum Waiter {
 
 pub(super) struct InFlight {
     pub(super) waiter: Waiter,
-    /// When it is given up.
+    /// The time at which the request times out.
     pub(super) deadline: Instant,
 }
 
-/// The requests of one connection that are not answered yet.
+/// The outstanding requests of one connection.
 ///
-/// Invariant: `again` holds only requests whose key is in `first`, too.
+/// Invariant: every key in `duplicates` is also in `first`.
 #[derive(Default)]
 pub(super) struct Pending {
     first: HashMap<Key, InFlight, rustc_hash::FxBuildHasher>,
-    /// Further requests equal to one in `first`, oldest first. Rare: never for adds of a sane client.
+    /// Further requests with the same key as one in `first`, oldest first. These are rare, and a well-behaved client
+    /// never has them for adds.
     again: HashMap<Key, VecDeque<InFlight>>,
     add_bytes: usize,
 }
 
 impl Pending {
-    /// Bytes of entries that adds under way hold.
+    /// Total entry bytes of the adds in flight.
     pub(super) fn add_bytes(&self) -> usize {
         self.add_bytes
     }
@@ -101,7 +102,7 @@ impl Pending {
         }
     }
 
-    /// The request that an answer with this key serves; `None` if it was given up, or never made.
+    /// Removes the request that a response with this key completes. Returns `None` if it timed out or was never made.
     pub(super) fn answered(&mut self, key: Key) -> Option<InFlight> {
         let request = self.first.remove(&key)?;
         if !self.again.is_empty()
@@ -118,15 +119,15 @@ impl Pending {
         Some(request)
     }
 
-    /// Takes out what has waited too long.
+    /// Removes and returns the requests that have timed out.
     pub(super) fn expired(&mut self, now: Instant) -> Vec<InFlight> {
         let mut late: Vec<Key> = Vec::new();
         late.extend(self.first.iter().filter(|(_, request)| request.deadline <= now).map(|(key, _)| *key));
-        // Whichever of equal requests is taken out: the oldest one stands in `first`.
+        // Among requests with the same key, the oldest is the one in `first`.
         late.into_iter().filter_map(|key| self.answered(key)).collect()
     }
 
-    /// Takes out everything.
+    /// Removes and returns all requests.
     pub(super) fn drain(&mut self) -> Vec<InFlight> {
         self.add_bytes = 0;
         let others = std::mem::take(&mut self.again).into_values().flatten();
@@ -155,7 +156,7 @@ mod tests {
         fn added(&self, _done: Vec<AddDone>) {}
     }
 
-    /// An add known by its owner, given up `ms` from `now`.
+    /// Builds an add that is identified by `owner` and times out `ms` milliseconds after `now`.
     fn add(owner: u64, now: Instant, ms: u64) -> InFlight {
         let body = Bytes::from(vec![0; owner as usize]);
         let (ledger, entry, sink) = (LedgerId(1), EntryId(0), Arc::new(Ignore));

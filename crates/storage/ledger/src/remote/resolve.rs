@@ -1,3 +1,5 @@
+//! Resolves a bookie id to a host and port.
+
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,24 +9,24 @@ use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo};
 use metadata::{MetadataError, MetadataStore};
 use tokio::time::timeout;
 
-/// How long a connection waits for the store to tell where the bookie is.
+/// How long a connection attempt waits for the metadata store to resolve the bookie's address.
 const STORE_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Why it is not known where a bookie is.
+/// Why the address of a bookie cannot be resolved.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ResolveError {
     #[error("cannot read `{path}`")]
     Metadata { path: String, source: MetadataError },
-    #[error("cannot understand `{path}`")]
+    #[error("cannot parse the bookie registration at `{path}`")]
     BadServiceInfo { path: String, source: ServiceInfoError },
     #[error("bookie {bookie} is not registered, and its id is not of the form `host:port`")]
     NotRegistered { bookie: BookieId },
 }
 
-/// Host and port of a bookie, from where it is registered (writable or read-only), else from its id.
+/// Returns the host and port of a bookie from its registration (writable or read-only), or else from its id.
 ///
 /// # Errors
-/// [`ResolveError::NotRegistered`] may pass: the bookie is down, or starts.
+/// [`ResolveError::NotRegistered`] may be temporary: the bookie is down or still starting.
 pub async fn resolve(
     store: &dyn MetadataStore,
     root: &LedgersRoot,
@@ -45,24 +47,25 @@ pub async fn resolve(
     address.ok_or_else(|| ResolveError::NotRegistered { bookie: bookie.clone() })
 }
 
-/// Where connections to a bookie lead.
+/// How the address of a bookie is determined for a new connection.
 pub(crate) enum Place {
-    /// `host:port`.
+    /// A fixed `host:port`.
     Fixed(Arc<str>),
     Registered(Registration),
 }
 
-/// A bookie that may start anew elsewhere, while another one takes the address that it had.
+/// A bookie whose address is looked up for each connection, because it may restart elsewhere while another bookie takes
+/// its old address.
 pub(crate) struct Registration {
     pub(crate) store: Arc<dyn MetadataStore>,
     pub(crate) root: LedgersRoot,
     pub(crate) bookie: BookieId,
-    /// Its id names its address, so that it can be found without the store.
+    /// Whether the bookie's id is its address, so that it can be reached while the metadata store is unavailable.
     pub(crate) is_at_its_id: bool,
 }
 
 impl Place {
-    /// What the bookie is called in errors and logs.
+    /// The bookie's name in errors and logs.
     pub(super) fn name(&self) -> Arc<str> {
         match self {
             Place::Fixed(address) => address.clone(),
@@ -70,7 +73,7 @@ impl Place {
         }
     }
 
-    /// Host and port, for one connection.
+    /// Returns the `host:port` for one connection attempt.
     pub(super) async fn address(&self) -> io::Result<Arc<str>> {
         let Registration { store, root, bookie, is_at_its_id } = match self {
             Place::Fixed(address) => return Ok(address.clone()),

@@ -1,4 +1,5 @@
-//! TLS towards a bookie: asked for in clear text on the ordinary port, then the handshake.
+//! TLS for connections to a bookie. The client sends START_TLS in plaintext on the ordinary port, then performs the
+//! handshake.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -12,31 +13,31 @@ use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// The answer to START_TLS is a few bytes.
+/// Maximum size of the response to START_TLS, which is only a few bytes long.
 const ANSWER_BYTES: usize = 1024;
 
-/// PEM files.
+/// The PEM files for TLS connections to bookies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RemoteTlsFiles {
-    /// Authorities of the bookies' certificates.
+    /// The CA certificates that verify the bookies' certificates.
     pub trusted: PathBuf,
-    /// Our own certificate with those that lead to its authority, and its key (not encrypted): for bookies that ask for one.
+    /// The client's certificate chain and unencrypted private key, for bookies that require mTLS.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
 impl RemoteTlsFiles {
-    /// Reads them, and again when they have changed.
+    /// Loads the files. They are reloaded when they change.
     pub fn open(&self) -> Result<ClientTls, TlsError> {
         let identity = self.identity.clone().map(|(certificates, key)| Identity { certificates, key });
         ClientTls::new(ClientSettings { trusted: Some(self.trusted.clone()), identity, ..ClientSettings::default() })
     }
 }
 
-/// Asks for TLS on a connection on which nothing was said so far, and shakes hands. The certificate must be valid for the host in
-/// `address`.
+/// Sends START_TLS on a new connection and performs the TLS handshake. The bookie's certificate must be valid for the
+/// host in `address`.
 ///
 /// # Errors
-/// [`ErrorKind::Unsupported`]: the bookie does not offer it. Nothing is sent in clear text then.
+/// [`ErrorKind::Unsupported`]: the bookie does not offer TLS. The client does not fall back to plaintext.
 pub(super) async fn start(
     tls: &ClientTls,
     mut stream: TcpStream,
@@ -49,7 +50,7 @@ pub(super) async fn start(
     let cutter = FrameCutter::new(ANSWER_BYTES);
     let mut buffer = BytesMut::new();
     let answer = loop {
-        // Not a byte beyond the answer is read: what follows belongs to the handshake, which the client begins.
+        // Nothing beyond the response can be read here, because the client sends the first message of the handshake.
         if let Some(frame) = cutter.cut(&mut buffer).map_err(io::Error::other)? {
             break decode_response(frame).map_err(io::Error::other)?;
         }

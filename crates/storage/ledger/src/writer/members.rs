@@ -1,14 +1,16 @@
+//! Tracks which positions of a writer's ensemble are occupied, vacant or being replaced.
+
 use bookkeeper_proto::{EntryId, Seat};
 
 use super::Quorums;
 
-/// Who holds the entries of a ledger that is being written, by position in the ensemble. Sets of positions are bits.
+/// The ensemble of a ledger that is being written, by position. Sets of positions are bit masks.
 pub(super) struct Members {
-    /// By position: who sits there, or sat there last.
+    /// The current or most recent slot of each position.
     seats: Vec<Seat>,
-    /// Positions whose bookie failed and has no successor yet.
+    /// Positions whose bookie failed and has no replacement yet.
     vacant: u64,
-    /// Those of them for which successors are being looked for.
+    /// The vacant positions that the ensemble change in progress covers, if there is one.
     changing: Option<u64>,
 }
 
@@ -17,12 +19,12 @@ impl Members {
         Members { seats: (0..quorums.ensemble() as u32).map(Seat).collect(), vacant: 0, changing: None }
     }
 
-    /// `None`: its place is vacant.
+    /// Returns the slot at a position, or `None` if the position is vacant.
     pub(super) fn seat_at(&self, position: usize) -> Option<Seat> {
         (self.vacant & 1 << position == 0).then(|| self.seats[position])
     }
 
-    /// `None`: it failed, or belongs to another ledger.
+    /// Returns the position of a slot, or `None` if its bookie failed or the slot belongs to another ledger.
     pub(super) fn position_of(&self, seat: Seat) -> Option<usize> {
         let position = self.seats.iter().position(|member| *member == seat)?;
         self.seat_at(position).map(|_| position)
@@ -45,7 +47,8 @@ impl Members {
         self.changing.is_some()
     }
 
-    /// The vacant positions, if there are any and nobody looks for successors already.
+    /// Starts an ensemble change and returns the vacant positions. Returns `None` if there are none or a change is
+    /// already in progress.
     pub(super) fn begin_change(&mut self) -> Option<Vec<usize>> {
         if self.vacant == 0 || self.changing.is_some() {
             return None;
@@ -54,13 +57,13 @@ impl Members {
         Some((0..self.seats.len()).filter(|position| self.vacant & 1 << position != 0).collect())
     }
 
-    /// Whether more bookies failed since the change began.
+    /// Ends the ensemble change and returns whether more bookies failed since it began.
     pub(super) fn end_change(&mut self) -> bool {
         let asked = self.changing.take().unwrap_or(0);
         self.vacant & !asked != 0
     }
 
-    /// Whether every entry still finds an ack quorum.
+    /// Whether every write set can still reach an ack quorum.
     pub(super) fn can_serve(&self, quorums: Quorums) -> bool {
         (0..quorums.ensemble() as i64).all(|first| {
             let write_set = quorums.write_set(EntryId(first));

@@ -1,11 +1,16 @@
-//! Tables over the writer. Three adds of 10, 20 and 30 bytes are pending on bookies a, b, c (ensemble 3, write and ack quorum as
-//! stated).
+//! Table tests of the writer. Three adds of 10, 20 and 30 bytes are pending on bookies a, b and c; each test states its
+//! quorums.
 //!
-//! Input: `1a`: bookie a acks entry 1; `1aF`: it answers that the ledger is fenced; `1aX`: it failed; `1aU`: it refuses the key;
-//! `1aR`: it takes no writes; `b=d`: bookie d takes over from b; `b=`: nobody does; `M`: the metadata have another owner; `R`: retry;
-//! `L`: tell the LAC; `C`: close.
-//! Output: `+1`: confirmed; `!1`: fenced, outcome unknown; `?1`: a bookie failed, outcome unknown; `b@1`: a successor for b is wanted
-//! from entry 1 on; `1>d`: entry 1 is sent to bookie d; `L1`: the LAC is 1; `S1:30`: seal at entry 1 with 30 bytes.
+//! Input:
+//! - `1a`: bookie a acks entry 1. With a suffix it returns an error: `1aF` fenced, `1aX` failed, `1aU` wrong key, `1aR`
+//!   read-only.
+//! - `b=d`: bookie d replaces b; `b=`: no replacement is found.
+//! - `M`: another client has taken over the metadata; `R`: retry; `L`: send the LAC; `C`: close.
+//!
+//! Output:
+//! - `+1`: entry 1 is confirmed; `!1`: fenced, outcome unknown; `?1`: a bookie failed, outcome unknown.
+//! - `b@1`: a replacement for b is requested from entry 1 on; `1>d`: entry 1 is sent to bookie d.
+//! - `L1`: the explicit LAC is 1; `S1:30`: seal at entry 1 with 30 bytes.
 
 use bookkeeper_proto::{BookieError, DigestType, Digester, EntryId, EntryView, LedgerId, MasterKey, Seat};
 use bytes::Bytes;
@@ -71,10 +76,10 @@ fn two_of_three() {
 fn a_successor_gets_all_that_is_not_confirmed() {
     let check = |input, expected| check_replacing((2, 2, 2), input, expected);
     check("0a 0b 1a 1bX b=c 1c 2c 2a", "+0 b@1 1>c 2>c +1 +2");
-    // What b took does not count, as the metadata may name c already.
+    // Acks from b no longer count, because the metadata may already name c.
     check("0b 0a 1b 2bX 1a b=c 1c", "+0 b@1 1>c 2>c +1");
     check("0aX a=c 0a 0b 0c", "a@0 0>c 1>c 2>c +0");
-    // It fails, too.
+    // The replacement fails too.
     check("0bX b=c 0cX b=d 0a 0d", "b@0 0>c 1>c 2>c b@0 0>d 1>d 2>d +0");
 }
 
@@ -94,7 +99,7 @@ fn without_a_successor_an_ack_quorum_will_do() {
     check("R 0a 0c R", "+0");
     check("0bX b= 0a 0c 1aX a=", "b@0 +0 a,b@1 ?1 ?2 S0:10");
     check_replacing((2, 2, 2), "0a 0b 1bX b=", "+0 b@1 ?1 ?2 S0:10");
-    // Entry 1 lies on b and c only.
+    // Entry 1 is written only to b and c.
     check_replacing((3, 2, 1), "0bX b= 0a 1c 2c", "b@0 +0 +1 +2");
     check_replacing((3, 2, 2), "0bX b=", "b@0 ?0 ?1 ?2 S-1:0");
 }
@@ -106,9 +111,9 @@ fn a_bookie_keeps_its_place_while_nobody_needs_another() {
     check((3, 3, 2), "0bX 0cX b=d 0a 0d", "b,c@0 0>d 1>d 2>d +0");
     check((3, 3, 2), "0a 0c 0bX 1bR", "+0 b@1");
     check((2, 2, 2), "0bX b=c 0a 0c", "b@0 0>c 1>c 2>c +0");
-    // It counts for other entries.
+    // The failed bookie's acks still count for other entries.
     check((3, 3, 2), "0bX 1b 1a 0a 0c", "+0 +1");
-    // Entry 0 had counted on b and c: without them it needs somebody instead of a.
+    // Entry 0 relied on b and c; without them it needs a replacement for a.
     check((3, 3, 2), "0aX 1bX 1cX b=d a=e 0d 0e", "b,c@0 0>d 1>d 2>d a,c@0 0>e 1>e 2>e +0");
     check((3, 3, 2), "0aX 1bX 1cX b=d a=", "b,c@0 0>d 1>d 2>d a,c@0 ?0 ?1 ?2 S-1:0");
     check((3, 3, 2), "0bX 1aF", "!0 !1 !2");

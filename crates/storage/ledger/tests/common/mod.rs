@@ -1,4 +1,5 @@
-//! A bookie and a metadata store in memory that do what a script says, and an executor that a test turns by hand.
+//! Test fixtures: an in-memory bookie and metadata store with scripted faults, and an executor that tests step
+//! manually.
 #![allow(dead_code, reason = "each test binary uses its part")]
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -23,7 +24,7 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-/// Runs a future that never waits for anything: proof that it needs no runtime.
+/// Polls a future to completion without a runtime, which proves that it needs none.
 pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     for _ in 0..10_000 {
@@ -34,7 +35,7 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
     panic!("the future waits for something that never comes");
 }
 
-/// Lets others run once.
+/// Yields once, so that other futures can run.
 pub(crate) fn pause() -> impl Future<Output = ()> {
     let mut paused = false;
     std::future::poll_fn(move |context| {
@@ -49,7 +50,7 @@ pub(crate) fn poll_once<T>(task: &mut Option<Pin<Box<dyn Future<Output = T> + '_
     Some(value)
 }
 
-/// What a bookie does, kept in memory. Adds wait in a queue until they are committed, unless `commits_at_once`.
+/// An in-memory bookie. Adds wait in a queue until the test commits them, unless `commits_at_once` is set.
 #[derive(Default)]
 pub(crate) struct MemoryBookie {
     state: Mutex<BookieState>,
@@ -106,7 +107,7 @@ impl MemoryBookie {
         state.hangs = false;
     }
 
-    /// Only adds are answered.
+    /// Makes every request except adds hang.
     pub(crate) fn hang(&self) {
         self.state.lock().hangs = true;
     }
@@ -121,7 +122,7 @@ impl MemoryBookie {
         stored.entries.insert(EntryId(entry), bytes).expect("the entry is there");
     }
 
-    /// As if it had been copied there.
+    /// Stores an entry directly, as if replication had copied it here.
     pub(crate) fn take(&self, ledger: LedgerId, entry: i64, bytes: Bytes) {
         let mut state = self.state.lock();
         let stored = state.ledger(ledger, MasterKey::from_password(b"")).expect("the key of all tests");
@@ -240,7 +241,7 @@ impl BookieAccess for MemoryBookie {
     }
 }
 
-/// A store in memory whose next calls fail as scripted.
+/// An in-memory metadata store whose calls fail as scripted.
 pub(crate) struct ScriptedStore {
     pub(crate) inner: MemoryStore,
     pub(crate) pauses: bool,
@@ -268,7 +269,7 @@ impl ScriptedStore {
         self.faults.lock().push(Fault { operation, path_part, takes_effect: false, error });
     }
 
-    /// The same, but its answer gets lost after it took effect.
+    /// Like `fail_once`, but the operation takes effect and only its response is lost.
     pub(crate) fn lose_answer_once(&self, operation: &'static str, path_part: &'static str) {
         let error = MetadataError::OutcomeUnknown { reason: "test".into() };
         self.faults.lock().push(Fault { operation, path_part, takes_effect: true, error });
@@ -352,7 +353,7 @@ pub(crate) fn client(
     Ledgers::new(store.clone(), bookies, config, StdRng::seed_from_u64(seed))
 }
 
-/// Keeps what bookies said, for the test to hand it to the writer.
+/// Collects the bookies' responses until the test delivers them to the writer.
 #[derive(Default)]
 pub(crate) struct Inbox(Mutex<VecDeque<AddDone>>);
 
@@ -362,12 +363,12 @@ impl AddSink for Inbox {
     }
 }
 
-/// The shell around a writer: performs its effects.
+/// A test driver for a `LedgerWriter`, which performs the writer's effects.
 pub(crate) struct Writing {
     pub(crate) writer: LedgerWriter,
     seats: Seats,
     inbox: Arc<Inbox>,
-    /// For which successors are wanted.
+    /// The failed positions for which the writer has requested replacements.
     pub(crate) vacancies: Option<Vacancies>,
     pub(crate) confirmed: Vec<EntryId>,
     pub(crate) failed: Vec<(EntryId, ledger::AddError)>,
@@ -380,7 +381,7 @@ impl Writing {
         Writing { writer, seats, inbox: Arc::default(), vacancies: None, confirmed, failed, sealed: None }
     }
 
-    /// `false`: the writer takes no more.
+    /// Returns `false` if the writer accepts no more adds.
     pub(crate) fn add(&mut self, payload: &'static [u8]) -> bool {
         let mut out = Vec::new();
         let payload_crc = crc32c::crc32c(payload);
@@ -390,7 +391,7 @@ impl Writing {
         added
     }
 
-    /// Hands over the oldest answer of the `nth` bookie that has answered.
+    /// Delivers the oldest response of the `nth` bookie that has answered.
     pub(crate) fn deliver(&mut self, nth: usize) -> bool {
         let done = {
             let mut inbox = self.inbox.0.lock();
@@ -415,7 +416,7 @@ impl Writing {
         self.perform(out);
     }
 
-    /// What came of looking for successors.
+    /// Passes the outcome of an ensemble change to the writer.
     pub(crate) fn succeed(&mut self, succession: Succession) {
         let event = self.seats.take(succession);
         self.tell(event);
@@ -431,7 +432,7 @@ impl Writing {
                 WriterEffect::ChangeEnsemble(change) => self.vacancies = Some(self.seats.vacancies(&change)),
                 WriterEffect::Confirmed { entry, .. } => self.confirmed.push(entry),
                 WriterEffect::Failed { entry, error, .. } => self.failed.push((entry, error)),
-                WriterEffect::TellLac(_) => unreachable!("nobody asks for it"),
+                WriterEffect::TellLac(_) => unreachable!("no test sends an explicit LAC"),
                 WriterEffect::Seal { last_entry, length } => self.sealed = Some((last_entry, length)),
             }
         }
