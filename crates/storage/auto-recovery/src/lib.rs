@@ -1,15 +1,30 @@
-//! Auto-recovery: every entry of a ledger has as many replicas again as its writer wanted, after bookies are lost.
+//! Auto-recovery: restores the full number of replicas of every entry after bookies are lost.
 //!
-//! Lives here: what daemons share in the metadata store ([`UnderReplication`], [`Locks`]), the auditor, which finds out what lacks
-//! replicas ([`Auditor`] decides, [`Candidate`] runs it where elected), and the worker, which copies them ([`fragments`], [`sites`]
-//! and [`Deferrals`] decide, [`Worker`] runs). Java and Rust daemons share the work: the nodes are the original's.
-//! Must never know: topics; how a bookie stores; HTTP and configuration keys.
-//! Read first: [`Auditor`], [`fragments`], [`Daemon`].
-//! Tests: beside the cores (tables), `tests/real_bookies.rs` (whole daemons over bookies of ours).
+//! The auditor finds under-replicated ledgers and marks them: [`Auditor`] decides, and [`Candidate`] runs it in the
+//! elected daemon. The replication worker copies the missing entries: [`fragments`], [`sites`] and [`Deferrals`]
+//! decide, and [`Worker`] runs them. Daemons coordinate through the metadata store ([`UnderReplication`], [`Locks`]).
+//! The nodes are the same as BookKeeper's, so Java and Rust daemons can share the work. Read [`Auditor`], [`fragments`]
+//! and [`Daemon`] first.
 //!
-//! **Invariants.** A bookie that is registered is never taken for lost. Metadata name a bookie only after it holds its entries,
-//! durably. A mark goes only when nothing is missing. Nobody is fenced but the writer of a ledger that has gone without bookies
-//! for the whole grace period.
+//! This crate must not depend on topics, on how a bookie stores entries, on HTTP or on configuration keys; the process
+//! and its keys are in the `hulse` crate, and its HTTP endpoints in `bookie-server`. Table tests are next to the state
+//! machines, and `tests/real_bookies.rs` runs whole daemons against real bookies.
+//!
+//! # Invariants
+//!
+//! - A registered bookie is never considered lost, and no bookie is considered lost while none is registered.
+//! - A ledger's metadata names a bookie only after that bookie holds its entries durably.
+//! - An under-replication marker is removed only when nothing is missing.
+//! - A writer is fenced only if its ledger's current ensemble has contained a lost bookie for the whole grace period.
+//!
+//! # Where to start a change
+//!
+//! - When a bookie counts as lost, and when checks run: `auditor::state_machine`.
+//! - The periodic checks of all ledgers: `auditor::checks` and `replicas`.
+//! - Which fragments of a ledger are missing: `fragments`; which bookies receive the copies: `sites`.
+//! - Which ledger a worker tries next: `worker::candidates`; how long a ledger waits: `worker::deferrals`.
+//! - Markers and settings in the metadata store: `nodes`; ledger locks: `locks`. Their encoding is in
+//!   `bookkeeper_proto::under_replication`.
 
 pub mod auditor;
 pub mod bookies;

@@ -1,9 +1,12 @@
-//! A bare bookie, and load for it, in two processes: what does the wire cost?
+//! Measures the cost of the wire server, with a bare bookie in one process and a load generator in another.
 //!
-//! `cargo run --release -p bookie-server --example wire -- serve FOLDER ADDRESS` serves a storage in the folder until it is killed;
-//! `… load ADDRESS v2|v3 BYTES CONNECTIONS WINDOW SECONDS` adds entries, `WINDOW` at a time on each connection;
-//! `… read ADDRESS v2|v3 BYTES CONNECTIONS WINDOW SECONDS` reads the last thousand that `load` added, again and again.
-//! Prints rates and times of answers; the CPU that `serve` took is in `/proc`.
+//! - `cargo run --release -p bookie-server --example wire -- serve FOLDER ADDRESS` serves a storage in the directory
+//!   until it is killed.
+//! - `… load ADDRESS v2|v3 BYTES CONNECTIONS WINDOW SECONDS` adds entries, `WINDOW` at a time on each connection.
+//! - `… read ADDRESS v2|v3 BYTES CONNECTIONS WINDOW SECONDS` repeatedly reads a thousand of the entries that `load`
+//!   added.
+//!
+//! It prints throughput and latencies. The CPU time of `serve` can be read from `/proc`.
 
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
@@ -86,7 +89,7 @@ fn run_all(load: Load, connections: i64) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Keeps a window of requests under way on one connection; answers how long each took.
+/// Keeps a window of requests in flight on one connection, and returns the latency of each.
 fn run(load: Load, ledger: i64) -> Result<Vec<Duration>, Failed> {
     let mut stream = TcpStream::connect(load.address)?;
     stream.set_nodelay(true)?;

@@ -1,28 +1,29 @@
-//! The cluster that a bookie belongs to: its root in the metadata store, its id, its layout.
+//! The cluster that a bookie belongs to: its root path in the metadata store, its instance id and its ledger layout.
 
 use bookkeeper_proto::layout::LayoutError;
 use bookkeeper_proto::{LedgerManager, LedgersRoot};
 use bytes::Bytes;
 use metadata::{Expected, MetadataError, MetadataStore};
 
-/// A cluster as this bookie found it.
+/// The cluster's identity, as read when the bookie joined.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cluster {
     pub root: LedgersRoot,
-    /// Of INSTANCEID; very old clusters have none.
+    /// The value of the INSTANCEID node. Very old clusters have none.
     pub instance_id: Option<String>,
 }
 
-/// Who looks after the node LAYOUT.
+/// Whether the configured metadata driver maintains the LAYOUT node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Layout {
-    /// BookKeeper's own drivers: the first bookie writes it, every later one must agree. With `None` what is there counts.
+    /// BookKeeper's own drivers: the first bookie writes the node, and every later one must agree with it. With `None`,
+    /// the stored layout is accepted.
     Kept(Option<LedgerManager>),
-    /// Pulsar's metadata store driver, which neither writes nor reads it.
+    /// Pulsar's metadata store driver, which does not use the node.
     NotKept,
 }
 
-/// Why the bookie cannot join. Nothing was written.
+/// Why the bookie cannot join the cluster. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error(
@@ -31,19 +32,20 @@ pub enum JoinError {
     )]
     NoCluster { root: LedgersRoot },
     #[error(
-        "`{path}` says that the ledgers of this cluster lie as `{found}` puts them, but metadataServiceUri asks for `{configured}`: \
+        "`{path}` says that this cluster uses the `{found}` ledger layout, but metadataServiceUri asks for `{configured}`: \
          write `zk+{found}://…`"
     )]
     OtherLayout { path: String, configured: &'static str, found: &'static str },
-    #[error("the flat layout is not supported: a cluster of this size or age has to be moved to `hierarchical` first")]
+    #[error("the flat layout of ledger metadata is not supported: migrate the cluster to the `hierarchical` layout first")]
     FlatLayout,
-    #[error("cannot understand `{path}`")]
+    #[error("cannot parse the ledger layout at `{path}`")]
     UnknownLayout { path: String, source: LayoutError },
     #[error("cannot {doing} `{path}` in the metadata store")]
     Metadata { doing: &'static str, path: String, source: MetadataError },
 }
 
-/// Reads what the cluster is; writes LAYOUT if the cluster has none yet and it is ours to keep.
+/// Reads the cluster's identity and checks its layout. Creates the LAYOUT node if it is missing and the driver
+/// maintains it.
 pub async fn join(store: &dyn MetadataStore, root: &LedgersRoot, layout: Layout) -> Result<Cluster, JoinError> {
     if !store.exists(root.as_str()).await.map_err(failed("read", root.as_str()))? {
         return Err(JoinError::NoCluster { root: root.clone() });
@@ -52,14 +54,14 @@ pub async fn join(store: &dyn MetadataStore, root: &LedgersRoot, layout: Layout)
     Ok(Cluster { root: root.clone(), instance_id: instance_id(store, root).await? })
 }
 
-/// What the node INSTANCEID says.
+/// Reads the INSTANCEID node.
 pub async fn instance_id(store: &dyn MetadataStore, root: &LedgersRoot) -> Result<Option<String>, JoinError> {
     let path = root.instance_id();
     let node = store.get(&path).await.map_err(failed("read", &path))?;
     Ok(node.map(|node| String::from_utf8_lossy(&node.value).into_owned()))
 }
 
-/// Sets a new cluster up, as the original's `initnewcluster` does. Idempotent.
+/// Initializes a new cluster, like BookKeeper's `initnewcluster`. Idempotent.
 pub async fn found(store: &dyn MetadataStore, root: &LedgersRoot, new_instance_id: &str) -> Result<(), JoinError> {
     let layout = LedgerManager::Hierarchical.layout();
     for (path, value) in [
@@ -89,7 +91,7 @@ async fn check_layout(store: &dyn MetadataStore, root: &LedgersRoot, layout: Lay
         }
         match store.put(&path, Bytes::from(new.layout()), Expected::Absent).await {
             Ok(_) => return Ok(()),
-            // Another bookie starts at the same time: what it wrote counts.
+            // Another bookie is starting concurrently, and its value wins.
             Err(error) if error.is_bad_version() => {
                 found = store.get(&path).await.map_err(failed("read", &path))?;
             }
@@ -152,7 +154,7 @@ mod tests {
             ),
             (Some(flat.clone()), Layout::Kept(None), Err("flat layout")),
             (Some(flat), Layout::NotKept, Err("flat layout")),
-            (Some("3\nx:1".to_owned()), Layout::NotKept, Err("cannot understand")),
+            (Some("3\nx:1".to_owned()), Layout::NotKept, Err("cannot parse the ledger layout")),
         ] {
             let store = with_layout(there.as_deref()).await;
             let joined = join(&store, &LedgersRoot::default(), asked).await;
@@ -178,7 +180,7 @@ mod tests {
         let cluster = join(&store, &root, Layout::Kept(HIERARCHICAL)).await.unwrap();
         assert_eq!(cluster, Cluster { root, instance_id: Some("first".to_owned()) });
         assert!(store.exists("/a/b/available/readonly").await.unwrap());
-        // Old clusters do without.
+        // Old clusters have no INSTANCEID node.
         store.delete("/a/b/INSTANCEID", Expected::Any).await.unwrap();
         assert_eq!(join(&store, &cluster.root, Layout::Kept(None)).await.unwrap().instance_id, None);
     }

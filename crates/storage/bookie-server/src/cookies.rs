@@ -1,9 +1,10 @@
-//! Whether the folders of a bookie are those that the cluster knows it by.
+//! Cookie validation: checks that a bookie's directories are the ones it is registered with in the cluster.
 //!
-//! The cookie in the metadata store is the truth. A folder without its cookie was wiped, or is not mounted, or is new: going
-//! on with it would answer "no such entry" for what the bookie once acknowledged. Source: BookKeeper, `LegacyCookieValidation`.
+//! The cookie in the metadata store is authoritative. A directory without its cookie was wiped, is not mounted, or is
+//! new. Starting with it could make the bookie answer "no such entry" for entries that it once acknowledged. Source:
+//! BookKeeper, `LegacyCookieValidation`.
 //!
-//! **Invariant:** nothing is written before every folder has been looked at.
+//! **Invariant:** nothing is written before every directory has been inspected.
 
 mod decide;
 mod folder;
@@ -17,7 +18,7 @@ use metadata::{Expected, MetadataError, MetadataStore};
 pub use self::decide::{CookieRefusal, Decision, Difference, Registered, decide};
 pub use self::folder::{Folder, FolderError, Found};
 
-/// Why the bookie must not start with these folders, or why that is not known.
+/// Why cookie validation refused the start, or could not be completed.
 #[derive(Debug, thiserror::Error)]
 pub enum CookieError {
     #[error(transparent)]
@@ -30,11 +31,12 @@ pub enum CookieError {
     Metadata { doing: &'static str, path: String, source: MetadataError },
 }
 
-/// Compares the cookies of folders and cluster with the configuration's, and stamps folders that are new.
+/// Compares the cookies in the directories and in the metadata store with `wanted`, the cookie of the configuration,
+/// and writes the cookie to new directories.
 ///
-/// `other_ids`: under which this bookie would be registered with other settings; asked for only if it is not registered as
-/// what it is, so that a changed address is noticed and not taken for a new bookie. On return every folder and the metadata store hold `wanted`, or a
-/// cookie that says the same.
+/// `other_ids` yields the ids that this bookie would have with other settings. It is awaited only if there is no cookie
+/// under the current id, so that a changed address is not mistaken for a new bookie. On success, every directory and
+/// the metadata store hold `wanted` or an equivalent cookie.
 pub async fn check(
     store: &dyn MetadataStore,
     root: &LedgersRoot,
@@ -63,7 +65,7 @@ pub async fn check(
     let value = Bytes::from(wanted.encode());
     let written = match store.put(&path, value, expected).await {
         Ok(_) => Ok(()),
-        // Whether it was written is as good as whether it is there.
+        // After an unknown outcome, read the cookie back to see whether it was written.
         Err(error) if error.is_outcome_unknown() => match read(store, path.clone()).await? {
             Some(there) if there.cookie == *wanted => Ok(()),
             _ => Err(error),

@@ -1,9 +1,10 @@
-//! Which of a bookie's ledgers are dead, and their deletion.
+//! Garbage collection: finds and deletes a bookie's ledgers whose metadata is gone.
 //!
-//! A client deletes a ledger by deleting its metadata; no bookie is told. So a bookie compares its ledgers with those of the
-//! cluster from time to time. Deleting one that lives loses data, therefore only a proof counts: a complete listing that lacks
-//! the ledger, in several passes; then a look at each place where its metadata may lie; and a cluster that is still ours.
-//! [`candidates`] decides; this file and [`overreplicated`] read the metadata and delete.
+//! A client deletes a ledger by deleting its metadata, without notifying any bookie. Each bookie therefore periodically
+//! compares its ledgers with those of the cluster. Deleting a live ledger loses data, so deletion needs proof: the
+//! ledger is missing from a complete listing in several passes, a direct read finds nothing at any path where its
+//! metadata could be, and the cluster's instance id is unchanged. [`candidates`] decides; this module and
+//! [`overreplicated`] read the metadata and delete.
 
 mod candidates;
 mod keeper;
@@ -28,42 +29,42 @@ use crate::cluster::Cluster;
 /// The ledgers that a bookie holds.
 #[async_trait]
 pub trait LocalLedgers: Send + Sync {
-    /// All that are not deleted, ascending.
+    /// Returns all ledgers that are not deleted, in ascending order.
     fn ledgers(&self) -> Vec<LedgerId>;
 
     /// Deletes a ledger; durable on return, and idempotent.
     async fn delete(&self, ledger: LedgerId) -> Result<(), BookieError>;
 }
 
-/// How careful and how fast a collector is.
+/// The safety limits and the rate limit of garbage collection.
 #[derive(Clone, Copy, Debug)]
 pub struct GarbageConfig {
-    /// In how many passes in a row a ledger has to be missing; at least 1.
+    /// Number of consecutive passes in which a ledger must be missing before it is deleted; at least 1.
     pub passes: u32,
-    /// If a larger share of the bookie's ledgers would go at once, none goes.
+    /// Largest fraction of the bookie's ledgers that one pass may delete. If more are due, none is deleted.
     pub max_share: f64,
-    /// Fewer ledgers may go whatever their share is.
+    /// Up to this many ledgers may be deleted regardless of `max_share`.
     pub always_allowed: usize,
-    /// Reads of metadata a second; at least 1.
+    /// Rate limit of metadata reads per second; at least 1.
     pub reads_per_second: u32,
 }
 
 /// Why a pass deleted nothing, or not everything it should have.
 #[derive(Debug, thiserror::Error)]
 pub enum GarbageError {
-    #[error("cannot read `{path}`, so no ledger is taken for deleted")]
+    #[error("cannot read `{path}`, so no ledger is deleted in this pass")]
     Metadata { path: String, source: MetadataError },
-    #[error("cannot understand the tree of ledgers, so no ledger is taken for deleted")]
+    #[error("unexpected node in the ledger metadata tree, so no ledger is deleted in this pass")]
     Tree(#[from] UnexpectedNode),
-    #[error("the metadata store lists no ledger at all, which proves nothing: no ledger is taken for deleted")]
+    #[error("the metadata store lists no ledger at all, which is not accepted as proof: no ledger is deleted in this pass")]
     Empty,
-    #[error("`{path}` is now `{found}`, but this bookie belongs to `{ours}`: no ledger is taken for deleted")]
+    #[error("`{path}` is now `{found}`, but this bookie belongs to `{ours}`: no ledger is deleted in this pass")]
     OtherCluster { path: String, found: String, ours: String },
-    #[error("ledger {ledger} was not listed, but its metadata is at `{path}`: no ledger is taken for deleted")]
+    #[error("ledger {ledger} was not listed, but its metadata is at `{path}`: no ledger is deleted in this pass")]
     Contradiction { ledger: LedgerId, path: String },
     #[error(
         "{due} of this bookie's {stored} ledgers have no metadata any more, which is a larger share than gcMaxShareOfLedgersAtOnce={max_share} \
-         allows at once: none is deleted. If they were really deleted, raise it; if not, look for what is wrong with the metadata store"
+         allows at once: none is deleted. If they really were deleted, raise that setting; otherwise check the metadata store"
     )]
     TooMany { due: usize, stored: usize, max_share: f64 },
     #[error("cannot delete ledger {ledger}; the next pass tries again")]
@@ -82,6 +83,7 @@ pub struct Collector {
 }
 
 impl Collector {
+    /// Creates a collector for the ledgers of `bookie`. It does nothing until a pass is run.
     pub fn new(
         store: Arc<dyn MetadataStore>,
         cluster: Cluster,
@@ -93,13 +95,13 @@ impl Collector {
         Self { store, cluster, bookie, ledgers, config, candidates, pace }
     }
 
-    /// One pass. Returns how many ledgers were deleted.
+    /// Runs one pass and returns the number of deleted ledgers.
     ///
     /// # Errors
-    /// See [`GarbageError`]; only after [`GarbageError::Delete`] some ledgers of this pass may be deleted.
+    /// See [`GarbageError`]. Only after [`GarbageError::Delete`] may this pass have deleted some ledgers.
     pub async fn pass(&mut self) -> Result<u64, GarbageError> {
         self.check_cluster().await?;
-        // Before the metadata: a ledger's metadata is there before its first entry.
+        // Local ledgers are listed before the metadata, because a ledger's metadata exists before its first entry.
         let stored = self.ledgers.ledgers();
         if stored.is_empty() {
             self.candidates.clear();
@@ -135,7 +137,7 @@ impl Collector {
         Ok(())
     }
 
-    /// All ledgers of the cluster, in whichever form their paths have; an error rather than a list with a hole in it.
+    /// Lists all ledgers of the cluster, in any path format. Fails rather than return an incomplete list.
     async fn list(&mut self) -> Result<Vec<LedgerId>, GarbageError> {
         let mut walk = LedgerTreeWalk::new(self.cluster.root.as_str(), Accepted::PossiblePaths);
         while let Some(directory) = walk.next_directory() {
@@ -156,7 +158,7 @@ impl Collector {
         Ok(())
     }
 
-    /// The store may have been exchanged for another one, or be empty, since the bookie started.
+    /// Verifies the instance id, because the metadata store may have been replaced or wiped since the bookie started.
     async fn check_cluster(&mut self) -> Result<(), GarbageError> {
         let path = self.cluster.root.instance_id();
         self.pace.step().await;

@@ -1,7 +1,7 @@
-//! Whether the bookie takes writes: what the disks allow, what the configuration says, and what an operator asked for.
+//! Decides whether the bookie is writable, from disk usage, the configuration and an operator's requests.
 //!
-//! The storage knows how full its disks are and refuses adds by itself; this adds the operator's orders and tells whoever has to
-//! act on the sum, the registration above all.
+//! The storage tracks disk usage and refuses adds by itself. This module adds the operator's requests and publishes the
+//! combined state, mainly for the registration.
 
 use std::sync::Arc;
 
@@ -11,26 +11,27 @@ use tokio::sync::watch;
 
 use crate::registration::Mode;
 
-/// The settings; the published keys are in each field's documentation.
+/// Settings for read-only mode.
 #[derive(Clone, Copy, Debug)]
 pub struct HealthConfig {
-    /// `forceReadOnlyBookie`
+    /// `forceReadOnlyBookie`: the bookie is always read-only.
     pub force_read_only: bool,
-    /// `readOnlyModeEnabled`; without it a bookie that cannot take writes ends.
+    /// `readOnlyModeEnabled`: if off, a bookie that cannot accept writes shuts down.
     pub read_only_mode_enabled: bool,
 }
 
-/// What the bookie is, and what follows for the process.
+/// The bookie's mode, or the reason why the process must shut down.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum State {
     Serving(Mode),
-    /// It takes no writes and may not go on without them.
+    /// The bookie cannot accept writes, and read-only mode is disabled.
     MustEnd {
         reason: Arc<str>,
     },
 }
 
 impl State {
+    /// The mode to register with. A bookie that must shut down counts as read-only.
     pub fn mode(&self) -> Mode {
         match self {
             State::Serving(mode) => *mode,
@@ -39,7 +40,7 @@ impl State {
     }
 }
 
-/// Why an order is not followed; the texts are the original's.
+/// Why a request to change read-only mode is refused. The messages are BookKeeper's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OrderRefused {
     #[error("Bookie is in forceReadOnly mode, cannot transit to writable mode")]
@@ -48,17 +49,18 @@ pub enum OrderRefused {
     Disabled,
 }
 
-/// One bookie's health.
+/// Tracks and controls whether a bookie is writable.
 #[derive(Debug)]
 pub struct Health {
     storage: Arc<Storage>,
     config: HealthConfig,
-    /// Whether an operator asked for a read-only bookie; the lock keeps orders apart.
+    /// Whether an operator requested read-only mode. The lock serializes such requests.
     order: Mutex<bool>,
     state: watch::Receiver<State>,
 }
 
 impl Health {
+    /// Applies `force_read_only` to the storage and starts tracking the storage's state.
     pub fn start(storage: Arc<Storage>, config: HealthConfig) -> Health {
         if config.force_read_only {
             storage.set_read_only(true);
@@ -72,7 +74,7 @@ impl Health {
                 }
                 Some(_) => State::Serving(Mode::ReadOnly),
             };
-            // The storage has said so in the log.
+            // The storage has already logged the change.
             sender.send_if_modified(|state| std::mem::replace(state, new.clone()) != new);
         });
         Health { storage, config, order: Mutex::new(false), state }
@@ -82,7 +84,7 @@ impl Health {
         self.state.borrow().clone()
     }
 
-    /// Follows the state.
+    /// Subscribes to changes of the state.
     pub fn watch(&self) -> watch::Receiver<State> {
         self.state.clone()
     }
@@ -91,12 +93,14 @@ impl Health {
         self.state().mode() == Mode::ReadOnly
     }
 
-    /// Whether a read-only bookie still takes the entries of recoveries and replication.
+    /// Whether the bookie accepts high-priority writes (from recovery and replication), which it may do even while
+    /// read-only.
     pub fn takes_high_priority(&self) -> bool {
         self.storage.state().takes_high_priority
     }
 
-    /// An operator's order. On return the storage follows it; a full disk may keep the bookie read-only nevertheless.
+    /// Switches read-only mode on an operator's request. The storage has applied it on return, but a full disk may keep
+    /// the bookie read-only.
     pub fn order_read_only(&self, read_only: bool) -> Result<(), OrderRefused> {
         let mut order = self.order.lock();
         if !read_only && self.config.force_read_only {
@@ -123,7 +127,7 @@ mod tests {
     fn storage(folder: &tempfile::TempDir) -> Arc<Storage> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(folder.path()).unwrap());
         let folder = LogFolder { path: "log".to_owned(), disk: Ok(disk) };
-        // However full the disk of the machine is.
+        // The test must pass however full the machine's disk is.
         let disk_use = DiskUseConfig { threshold: 1.0, ..DiskUseConfig::default() };
         Arc::new(Storage::open(&StorageConfig { disk_use, ..StorageConfig::default() }, vec![folder]).unwrap().0)
     }

@@ -1,7 +1,8 @@
-//! The admin pages of a bookie: paths, answers and status codes of the original's HTTP server.
+//! The HTTP admin API of a bookie, with the paths, responses and status codes of BookKeeper's HTTP server.
 //!
-//! What is said here about ledgers, other bookies and auto-recovery comes from the metadata store; reading entries of other
-//! bookies is left to [`Peers`], copying them to [`Leaving`]. A path that asks for what this version cannot do says so with status 501.
+//! Information about ledgers, other bookies and auto-recovery comes from the metadata store. Reading entries from other
+//! bookies is delegated to [`Peers`], and re-replicating them to [`BookieRemoval`]. Endpoints that this version does
+//! not implement return status 501.
 
 mod answer;
 mod autorecovery;
@@ -41,7 +42,7 @@ use crate::health::Health;
 use crate::registration::Status;
 use crate::wire::WireStats;
 
-/// What the pages are about.
+/// The state that a bookie's HTTP endpoints read and control.
 #[derive(Clone)]
 pub struct Pages {
     pub bookie: BookieId,
@@ -54,28 +55,28 @@ pub struct Pages {
     pub peers: Arc<dyn Peers>,
     pub leaving: Arc<dyn Leaving>,
     pub life: Arc<Life>,
-    /// Every published key with the value in force.
+    /// Every documented configuration key with its effective value.
     pub settings: Arc<[(&'static str, String)]>,
-    /// Where the bookie's files lie: the folders of its cookie, each with what is below.
+    /// The bookie's data directories: its subdirectory of each directory in its cookie.
     pub folders: Arc<[PathBuf]>,
     pub wire: Arc<WireStats>,
-    /// What others count: the process.
+    /// Supplies additional metrics, such as those of the process.
     pub more_metrics: Arc<dyn Fn() -> Vec<Family> + Send + Sync>,
 }
 
-/// How far the process is.
+/// The startup and shutdown state of the process.
 #[derive(Debug, Default)]
 pub struct Life {
-    /// It serves its port and is in the cluster's lists.
+    /// The bookie serves its port and is registered in the cluster.
     pub is_ready: AtomicBool,
-    /// It was asked to stop.
+    /// Shutdown has been requested.
     pub is_stopping: AtomicBool,
 }
 
-/// Other bookies, as clients of ledgers reach them.
+/// Access to other bookies through a ledger client.
 #[async_trait]
 pub trait Peers: Send + Sync {
-    /// The payloads of entries, up to `last` or to the last confirmed one, in order.
+    /// Reads the payloads of the entries from `first` to `last` in order, or up to the LAC if `last` is `None`.
     async fn read(
         &self,
         ledger: LedgerId,
@@ -94,19 +95,19 @@ pub struct Space {
     pub total: u64,
 }
 
-/// What the pages of a process are about that only runs auto-recovery.
+/// The state behind the HTTP endpoints of a process that runs only auto-recovery.
 #[derive(Clone)]
 pub struct AutoRecoveryPages {
     pub store: Arc<dyn MetadataStore>,
     pub root: LedgersRoot,
     pub leaving: Arc<dyn Leaving>,
-    /// Every published key with the value in force.
+    /// Every documented configuration key with its effective value.
     pub settings: Arc<[(&'static str, String)]>,
-    /// Everything that is counted.
+    /// Supplies all metrics of the process.
     pub metrics: Arc<dyn Fn() -> Vec<Family> + Send + Sync>,
 }
 
-/// Answers requests on `socket` until `stop` resolves; those under way are answered first.
+/// Serves HTTP requests on `socket` until `stop` resolves, then finishes the requests in progress.
 pub async fn serve(
     socket: TcpListener,
     tls: Option<ServerTls>,
@@ -117,7 +118,7 @@ pub async fn serve(
     http_server::serve_router(vec![Listener { socket, tls }], Limits::default(), pages, Box::pin(stop)).await;
 }
 
-/// Notes every request that is to change something.
+/// Middleware that writes an audit log line for every request that is not a read.
 async fn note(request: Request, next: Next) -> Response {
     if Change::is_reading(request.method()) {
         return next.run(request).await;
@@ -130,7 +131,7 @@ async fn note(request: Request, next: Next) -> Response {
     answer
 }
 
-/// The pages, and what makes up `/metrics` besides.
+/// The router state: the bookie's state, and the time window for the quantiles in `/metrics`.
 #[derive(Clone)]
 struct Served {
     pages: Pages,
@@ -157,7 +158,7 @@ impl FromRef<AutoRecoveryPages> for Nodes {
     }
 }
 
-/// All pages of a bookie.
+/// Builds the router with all endpoints of a bookie.
 pub fn bookie_pages(pages: Pages) -> Router {
     Router::new()
         .route("/heartbeat", any(async || "OK\n"))
@@ -187,12 +188,12 @@ pub fn bookie_pages(pages: Pages) -> Router {
         .with_state(Served { pages, window: Arc::default() })
 }
 
-/// Only the metrics, as the original's second port has them.
+/// Builds a router with only `/metrics`, like BookKeeper's separate metrics port.
 pub fn bookie_metrics(pages: Pages) -> Router {
     Router::new().route("/metrics", any(metrics::page)).with_state(Served { pages, window: Arc::default() })
 }
 
-/// All pages of a process that only runs auto-recovery.
+/// Builds the router with all endpoints of a process that runs only auto-recovery.
 pub fn auto_recovery_pages(pages: AutoRecoveryPages) -> Router {
     Router::new()
         .route("/heartbeat", any(async || "OK\n"))
@@ -202,7 +203,7 @@ pub fn auto_recovery_pages(pages: AutoRecoveryPages) -> Router {
         .with_state(pages)
 }
 
-/// Only its metrics.
+/// Builds a router with only `/metrics` for a process that runs only auto-recovery.
 pub fn auto_recovery_metrics(pages: AutoRecoveryPages) -> Router {
     Router::new().route("/metrics", any(metrics::auto_recovery_page)).with_state(pages)
 }

@@ -1,11 +1,11 @@
-//! Under which id a bookie is registered, and where its clients find it.
+//! Determines a bookie's id and the host that it advertises to clients.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
 
 use bookkeeper_proto::{BookieId, BookieIdError};
 
-/// The settings that name a bookie; the published keys are in each field's documentation.
+/// The settings that determine a bookie's id and host. Each field names its configuration key.
 #[derive(Clone, Debug, Default)]
 pub struct IdentitySettings {
     /// `bookieId`
@@ -22,15 +22,15 @@ pub struct IdentitySettings {
     pub allow_loopback: bool,
 }
 
-/// Who a bookie is.
+/// A bookie's id and advertised host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
     pub id: BookieId,
-    /// What clients are told.
+    /// The host name or address that clients connect to.
     pub host: String,
 }
 
-/// Why it is not known under which name the bookie can be reached.
+/// Why the bookie's id or advertised host cannot be determined.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error(transparent)]
@@ -52,19 +52,19 @@ pub enum IdentityError {
     Loopback { host: String },
 }
 
-/// What the machine says about itself.
+/// The machine's network configuration and DNS resolver.
 pub trait Network {
-    /// The address that the host's own name stands for.
+    /// Resolves the machine's own host name.
     fn own_address(&self) -> io::Result<IpAddr>;
     /// All interfaces with their addresses.
     fn interfaces(&self) -> io::Result<Vec<(String, IpAddr)>>;
-    /// The full name of an address; `None` if it has none.
+    /// Returns the fully qualified name of an address (reverse DNS), or `None` if it has none.
     fn name_of(&self, address: IpAddr) -> Option<String>;
     fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>>;
 }
 
 impl IdentitySettings {
-    /// Id and host of a bookie on this port. Asks the resolver, which may take long.
+    /// Determines the id and host of a bookie on `port`. Uses the DNS resolver, which may block for a long time.
     pub fn identity(&self, network: &dyn Network, port: u16) -> Result<Identity, IdentityError> {
         let host = match self.advertised_address.as_deref().map(str::trim).filter(|host| !host.is_empty()) {
             Some(host) => host.to_owned(),
@@ -85,13 +85,13 @@ impl IdentitySettings {
         Ok(Identity { id, host })
     }
 
-    /// The address to listen on: that of `listeningInterface`, else all.
+    /// Returns the address of `listeningInterface`, or `None` to listen on all addresses.
     pub fn listening_address(&self, network: &dyn Network) -> Result<Option<IpAddr>, IdentityError> {
         self.listening_interface.as_ref().map(|name| address_of(network, name)).transpose()
     }
 
-    /// The other ids that this bookie would have with other settings: the cookie of any of them means that it is no new bookie.
-    /// What cannot be found out is left out.
+    /// Returns the ids that this bookie would have with other settings. A cookie under any of them shows that the
+    /// bookie is not new. Ids that cannot be determined are omitted.
     pub fn other_ids(&self, network: &dyn Network, port: u16) -> Vec<BookieId> {
         if self.bookie_id.is_some() {
             return Vec::new();
@@ -132,7 +132,7 @@ fn address_of(network: &dyn Network, name: &str) -> Result<IpAddr, IdentityError
     })
 }
 
-/// This machine. Calls may block for as long as the resolver takes.
+/// The real network configuration of this machine. Calls block for as long as the resolver takes.
 #[derive(Clone, Copy, Debug)]
 pub struct ThisMachine;
 
@@ -237,7 +237,7 @@ mod tests {
         let ids =
             |text: &str| settings(text).other_ids(&Scripted, 3181).iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(ids("advertised=bookie-0"), ["10.0.0.5:3181", "bookie-0.ns.example:3181"]);
-        assert_eq!(ids("interface=lo"), ["127.0.0.1:3181"], "what has no name is left out");
+        assert_eq!(ids("interface=lo"), ["127.0.0.1:3181"], "an address without a name is omitted");
         assert!(ids("id=b-7").is_empty());
     }
 

@@ -1,7 +1,8 @@
-//! Where a bookie stands in the cluster's lists: its two ephemeral nodes, below `available` and `available/readonly`.
+//! Registers a bookie in the metadata store, with an ephemeral node below `available` or `available/readonly`.
 //!
-//! What is decided is in [`core`]; this is the task around it: it performs one operation at a time on the metadata store and
-//! listens to session and nodes. A lost session stops nothing: clients keep their connections, and the bookie registers again.
+//! [`state_machine`] makes the decisions. This module is its driver: it runs one metadata operation at a time and
+//! watches the session and the nodes. Losing the session does not stop the bookie: clients keep their connections, and
+//! the bookie registers again.
 
 mod core;
 
@@ -19,29 +20,30 @@ use tracing::{info, warn};
 
 pub use self::core::{Creation, Effect, Mode, Operation, Registration, RegistrationEvent, Status};
 
-/// Why a bookie could not be registered at its start.
+/// Why a bookie could not be registered at startup.
 #[derive(Debug, thiserror::Error)]
 pub enum RegisterError {
     #[error(
-        "bookie {bookie} is registered already, by another process: `{path}` is still there after {waited:?}. Each bookie needs an id of its \
-         own; if it is this bookie's former process, end it"
+        "bookie {bookie} is registered already, by another process: `{path}` still exists after {waited:?}. Each bookie needs an id of its \
+         own; if an earlier process of this bookie is still running, stop it"
     )]
     Occupied { bookie: BookieId, path: String, waited: Duration },
-    #[error("the registration was given up because the metadata store was closed")]
+    #[error("registration aborted because the metadata store was closed")]
     Closed,
 }
 
-/// What is registered, and for how long an older registration is waited for.
+/// What to register, and how long to wait for an older registration to expire.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub root: LedgersRoot,
     pub bookie: BookieId,
     pub info: ServiceInfo,
-    /// `zkTimeout`: the node of this bookie's former process goes away with its session.
+    /// `zkTimeout`: how long to wait for the node of this bookie's previous process, which disappears when its session
+    /// expires.
     pub patience: Duration,
 }
 
-/// A registered bookie. Dropping it leaves the nodes to the end of the session.
+/// The handle of a registered bookie. If it is dropped, the nodes remain until the session ends.
 #[derive(Debug)]
 pub struct Registrar {
     wanted: watch::Sender<Wanted>,
@@ -56,7 +58,7 @@ enum Wanted {
 }
 
 impl Registrar {
-    /// Registers, and goes on looking after the registration. Returns when the bookie is in the cluster's lists.
+    /// Registers the bookie and spawns a task that maintains the registration. Returns once the bookie is registered.
     pub async fn register(store: Arc<dyn MetadataStore>, entry: Entry, mode: Mode) -> Result<Registrar, RegisterError> {
         let (wanted, wanted_rx) = watch::channel(Wanted::Listed(mode));
         let (status_tx, mut status) = watch::channel(Status::Unregistered);
@@ -68,7 +70,7 @@ impl Registrar {
         let reached = match tokio::time::timeout(TELL_AFTER, reached()).await {
             Ok(reached) => reached,
             Err(_) => {
-                info!(%bookie, "a former run of this bookie is still listed: waiting for its session to end, up to {waited:?}");
+                info!(%bookie, "a previous process of this bookie is still registered: waiting for its session to end, up to {waited:?}");
                 reached().await
             }
         };
@@ -82,9 +84,9 @@ impl Registrar {
         }
     }
 
-    /// In which list the bookie should be from now on.
+    /// Asks the task to register the bookie in this mode from now on.
     pub fn want(&self, mode: Mode) {
-        // A task that has ended has said why.
+        // The send fails only if the task has ended, and the task reports that itself.
         let _ = self.wanted.send(Wanted::Listed(mode));
     }
 
@@ -92,16 +94,16 @@ impl Registrar {
         *self.status.borrow()
     }
 
-    /// Follows the status.
+    /// Subscribes to changes of the registration status.
     pub fn watch(&self) -> watch::Receiver<Status> {
         self.status.clone()
     }
 
-    /// Takes the bookie out of the lists, so that clients need not find out by themselves.
+    /// Removes the registration, so that clients learn of the shutdown immediately.
     pub async fn unregister(self) {
         let _ = self.wanted.send(Wanted::Gone);
         if let Err(error) = self.task.await {
-            warn!(%error, "the registration ended early");
+            warn!(%error, "the registration task ended unexpectedly");
         }
     }
 }
@@ -113,7 +115,7 @@ fn path(root: &LedgersRoot, bookie: &BookieId, mode: Mode) -> String {
     }
 }
 
-/// Whoever starts a bookie is told after so long what it waits for.
+/// If the first registration takes longer than this, the reason for the wait is logged.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
 struct Keeper {
@@ -164,7 +166,8 @@ impl Keeper {
                     None => std::future::pending().await,
                 }
             };
-            // Any order is right: every branch is either kept (`running`, the alarm's time) or loses nothing when it is dropped.
+            // Any branch order is correct: each branch either keeps its state outside (`running`, `wake_at`) or is
+            // cancel-safe.
             event = tokio::select! {
                 done = finished => {
                     running = None;
@@ -175,7 +178,7 @@ impl Keeper {
                     match (changed, wanted) {
                         (Ok(()), Wanted::Listed(mode)) => Some(RegistrationEvent::Wanted(mode)),
                         (Ok(()), Wanted::Gone) => return self.leave(running).await,
-                        // Nobody is there any more to want something.
+                        // The `Registrar` was dropped.
                         (Err(_), _) => return,
                     }
                 }
@@ -206,7 +209,7 @@ impl Keeper {
         let _ = self.status.send(status);
     }
 
-    /// What somebody did to one of our nodes.
+    /// Translates a watch event for one of this bookie's nodes into an event of the state machine.
     fn understand(&self, event: &Event) -> Option<RegistrationEvent> {
         match event {
             Event::Deleted { path: deleted } => [Mode::Writable, Mode::ReadOnly]
@@ -240,7 +243,7 @@ impl Keeper {
                         Ok(()) => true,
                         Err(error) if error.is_not_found() => true,
                         Err(error) => {
-                            warn!(path, %error, "cannot leave the other list of bookies; trying again");
+                            warn!(path, %error, "cannot remove the registration for the bookie's previous mode; trying again");
                             false
                         }
                     };
@@ -250,7 +253,8 @@ impl Keeper {
         })
     }
 
-    /// The nodes would go with the session anyway; without them clients know at once.
+    /// Deletes this bookie's nodes. They would disappear with the session anyway, but this way clients learn of it
+    /// immediately.
     async fn leave(&self, running: Option<Running>) {
         if let Some(running) = running {
             running.await;
@@ -268,7 +272,7 @@ impl Keeper {
 async fn create(store: &dyn MetadataStore, path: &str, value: Bytes) -> Result<Creation, MetadataError> {
     match store.create(path, value, CreateMode::Ephemeral).await {
         Ok(_) => Ok(Creation::Ours),
-        // There already, or perhaps: a look tells whose it is.
+        // The node exists or may exist; read it to find out which session owns it.
         Err(error) if error.is_bad_version() || error.is_outcome_unknown() => match store.get(path).await? {
             Some(node) if node.stat.mine => Ok(Creation::Ours),
             Some(_) => Ok(Creation::Occupied),
@@ -336,7 +340,7 @@ mod tests {
             status.wait_for(|status| *status == Status::Registered(Mode::Writable)).await.unwrap();
             assert_eq!(lists(&watcher).await.0, one());
         }
-        // Somebody cleans up by hand.
+        // An operator deletes the node by hand.
         watcher.delete("/ledgers/available/b:1", Expected::Any).await.unwrap();
         let mut nodes = watcher.watch("/ledgers/available/b:1");
         while !watcher.exists("/ledgers/available/b:1").await.unwrap() {

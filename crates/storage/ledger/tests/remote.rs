@@ -1,4 +1,4 @@
-//! The wire client against a bookie that does what the test says.
+//! Tests of the wire client against a scripted fake bookie.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -38,7 +38,7 @@ enum Act {
     Garbage,
 }
 
-/// Takes the number of the connection and the request.
+/// Decides the response from the connection's number and the request.
 type Script = Box<dyn FnMut(usize, RequestFrame) -> Act + Send>;
 
 struct FakeBookie {
@@ -123,7 +123,7 @@ fn op(id: i64) -> AddOp {
     }
 }
 
-/// Collects what became of adds.
+/// Collects the results of adds.
 struct Ends(mpsc::UnboundedSender<AddDone>);
 
 impl AddSink for Ends {
@@ -143,7 +143,7 @@ async fn next(ends: &mut mpsc::UnboundedReceiver<AddDone>) -> AddDone {
     timeout(PATIENCE, ends.recv()).await.expect("an add comes to an end").unwrap()
 }
 
-/// The answer that does what was asked for, as far as a test cares.
+/// Builds a successful response, with as much content as the tests need.
 fn yes(request: &Request) -> Response {
     match request {
         Request::Read(read) => Response::Read {
@@ -238,7 +238,7 @@ async fn a_bookie_that_is_down_is_found_when_it_is_up_again() {
     let listener = TcpListener::bind(address).await.unwrap();
     let _bookie = FakeBookie::on(listener, |_, frame| answer(&frame));
     let up = async {
-        // Refused while it pauses.
+        // Requests fail immediately during the reconnect backoff.
         while client.read(LEDGER, EntryId(1), EntryId(1), 1).await.is_err() {
             tokio::task::yield_now().await;
         }
@@ -287,7 +287,7 @@ async fn adds_beyond_the_limit_are_refused_unsent() {
 
 #[tokio::test]
 async fn several_entries_in_one_answer_or_one_by_one() {
-    // Holds entries 0 to 29.
+    // The fake bookie holds entries 0 to 29.
     let script = |knows_batches: bool| {
         move |_, frame: RequestFrame| {
             let response = match &frame.request {
@@ -333,7 +333,7 @@ async fn what_needs_version_3_goes_over_a_connection_of_its_own() {
             let is_v3 = matches!(frame.envelope, Envelope::V3 { .. });
             seen.lock().push((connection, is_v3, frame.is_urgent()));
             match &frame.request {
-                // A bookie that has not heard of the ledger.
+                // The bookie does not know this ledger.
                 Request::Read(read) if read.ledger == LedgerId(8) => {
                     Act::Answer(vec![(frame.envelope, frame.request.refusal(Status::NoEntry))])
                 }
@@ -369,7 +369,7 @@ async fn what_needs_version_3_goes_over_a_connection_of_its_own() {
     let expected: Vec<_> = (0..8).map(|i| (usize::from(i > 0), i > 0, fence_is_urgent(i))).collect();
     assert_eq!(seen_so_far, expected);
 
-    // Nothing in it: the fence is made sure of by forcing.
+    // For an empty ledger, the client sends a force to make the fence durable.
     let fenced = client.fence(LedgerId(8), KEY).await.unwrap();
     assert_eq!((fenced.last_add_confirmed, fenced.last_entry), (EntryId::NONE, None));
     assert_eq!(seen.lock().len(), 2);
@@ -427,11 +427,11 @@ async fn each_connection_leads_to_where_the_bookie_is_then() {
     let ended = async |bookie: &mut FakeBookie| timeout(PATIENCE, bookie.ended.recv()).await.unwrap();
     assert_eq!((ended(&mut old).await, ended(&mut new).await), (Some(0), Some(0)), "one connection to each");
 
-    // Somebody else may be at its address.
+    // Once the bookie is unregistered, another one may have its address.
     store.delete(&root.writable_bookie(&named), Expected::Any).await.unwrap();
     assert!(!read(&kept, 21).await);
 
-    // An id that is an address needs no store.
+    // A bookie whose id is its address can be reached without the metadata store.
     let addressed = bookies.reach(&new.address.to_string().as_str().into()).await.unwrap();
     store.lose_session();
     assert!(read(&addressed, 1).await);

@@ -1,4 +1,4 @@
-//! The decision about a start, from everything that was found.
+//! Decides from all cookies whether a bookie may start. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,54 +12,56 @@ use super::folder::{Folder, Found};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Registered {
     pub cookie: Cookie,
-    /// Of its node.
+    /// The version of the cookie's node.
     pub version: i64,
-    /// Of its node, for messages.
+    /// The path of the cookie's node, for error messages.
     pub path: String,
 }
 
-/// What a start does about cookies, if it may happen at all.
+/// What a bookie that may start has to do about its cookies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Decision {
-    /// Everything is as it was.
+    /// All cookies match, so nothing is written.
     Known,
-    /// No cluster knows this bookie and its folders are empty: stamp them all, then create the cookie in the cluster.
+    /// The bookie is not registered and its directories are empty: write the cookie to all of them, then create it in
+    /// the metadata store.
     New,
-    /// Folders were added, and that is allowed: stamp them all, then replace the cookie of this version.
+    /// Directories were added and expansion is allowed: write the cookie to all directories, then replace this version
+    /// of it in the metadata store.
     Expanded { version: i64 },
 }
 
 /// Why the bookie must not start, and what an operator can do.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CookieRefusal {
-    #[error("the cookie {place} is not of this configuration: {}", Lines(differences))]
+    #[error("the cookie {place} does not match this configuration: {}", Lines(differences))]
     Differs { place: String, differences: Vec<Difference> },
     #[error(
         "{} without a cookie, although this bookie is registered ({registered}): a disk is not mounted, or was wiped. Mount it and \
-         start again. If what it held is lost, let the other bookies take over this one's ledgers (`decommissionbookie`, which also \
-         deletes its cookie) and start with empty folders. If the folder is new, start once with allowStorageExpansion=true",
+         start again. If its data is lost, let the other bookies take over its ledgers (`decommissionbookie`, which also \
+         deletes its cookie) and start with empty directories. If the directory is new, start once with allowStorageExpansion=true",
         Folders(folders)
     )]
     FoldersWithoutCookie { registered: String, folders: Vec<PathBuf> },
     #[error(
-        "{} without a cookie, but with files: a bookie's folder is empty at its first start. Move the files away if they do not belong \
-         there, or choose other folders",
+        "{} without a cookie, but with files: a bookie's directory must be empty at its first start. Move the files away if they do not belong \
+         there, or choose other directories",
         Folders(folders)
     )]
     NotEmpty { folders: Vec<PathBuf> },
     #[error(
-        "{} stamped and full of data of bookie {bookie}, but the cluster knows no such bookie. Check that metadataServiceUri names the cluster it \
-         belongs to. If the cluster's metadata were lost or the cookie was deleted: put the cookie back with `hulse shell \
-         cookie_create {bookie} -cookie-file {}`, or start with empty folders",
+        "{} holding the cookie and data of bookie {bookie}, but the cluster knows no such bookie. Check that metadataServiceUri names the cluster it \
+         belongs to. If the cluster's metadata was lost or the cookie was deleted, restore the cookie with `hulse shell \
+         cookie_create {bookie} -cookie-file {}`, or start with empty directories",
         Folders(folders), cookie_file.display()
     )]
     NotRegistered { bookie: String, folders: Vec<PathBuf>, cookie_file: PathBuf },
 }
 
-/// What two cookies do not agree about.
+/// A field in which two cookies differ.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Difference {
-    /// The key of the configuration that it comes from, in the operator's words.
+    /// The setting that the field comes from, by the name that operators know.
     pub key: &'static str,
     pub configured: String,
     pub found: String,
@@ -74,7 +76,7 @@ impl fmt::Display for Difference {
     }
 }
 
-/// Decides from all cookies. `found` holds every folder of the configuration.
+/// Decides whether the bookie may start. `found` must contain every configured directory.
 pub fn decide(
     wanted: &Cookie,
     registered: Option<&Registered>,
@@ -99,12 +101,12 @@ pub fn decide(
     };
     match registered {
         Some(registered) if without.is_empty() => {
-            // A start that was cut short after the folders were stamped.
+            // The cookies differ if an earlier start was interrupted after writing them to the directories.
             let version = registered.version;
             Ok(if same(&registered.cookie, wanted) { Decision::Known } else { Decision::Expanded { version } })
         }
         Some(registered) => {
-            // Only what no cookie has ever named can be new.
+            // A directory can be new only if no cookie names it.
             let known: BTreeSet<&str> = found
                 .iter()
                 .filter_map(|(_, found)| match found {
@@ -144,7 +146,8 @@ pub fn decide(
                 .map(|(folder, _)| *folder)
                 .collect();
             match held.first() {
-                // Empty, or stamped by a first start that was cut short before it could register: nothing was ever promised.
+                // The directories are empty, or a first start wrote their cookies and was interrupted before it
+                // registered. No entry was ever acknowledged.
                 None => Ok(Decision::New),
                 Some(first) => Err(CookieRefusal::NotRegistered {
                     bookie: wanted.bookie.0.clone(),
@@ -156,7 +159,7 @@ pub fn decide(
     }
 }
 
-/// Whether two cookies name the same folders, however they spell it.
+/// Whether two cookies name the same directories, however their encodings differ.
 fn same(a: &Cookie, b: &Cookie) -> bool {
     (&a.journal_folders, &a.ledger_folders, a.index_folders())
         == (&b.journal_folders, &b.ledger_folders, b.index_folders())
@@ -177,13 +180,13 @@ fn compare(
     let joined = |folders: &[String]| folders.join(",");
     if wanted.bookie != found.bookie {
         let (now, then) = (wanted.bookie.0.clone(), found.bookie.0.clone());
-        differ("the bookie's id", now, then, "set bookieId={} to keep the one it has, whatever its address is");
+        differ("the bookie's id", now, then, "set bookieId={} to keep the existing id regardless of the address");
     }
     if wanted.journal_folders != found.journal_folders {
         let (now, then) = (joined(&wanted.journal_folders), joined(&found.journal_folders));
-        differ("journalDirectories", now, then, "set it back; a journal folder cannot be added, removed or moved");
+        differ("journalDirectories", now, then, "restore the old value; a journal directory cannot be added, removed or moved");
     }
-    const GROWS: &str = "set it back, or, if all that is new are folders, start once with allowStorageExpansion=true";
+    const GROWS: &str = "restore the old value or, if directories were only added, start once with allowStorageExpansion=true";
     if wanted.ledger_folders != found.ledger_folders && !grown(&wanted.ledger_folders, &found.ledger_folders) {
         differ("ledgerDirectories", joined(&wanted.ledger_folders), joined(&found.ledger_folders), GROWS);
     }
@@ -192,8 +195,8 @@ fn compare(
     }
     if wanted.instance_id != found.instance_id {
         let text = |id: &Option<String>| id.clone().unwrap_or_else(|| "none".to_owned());
-        let way_out = "the data here belong to another cluster than metadataServiceUri names; if that cluster's metadata are lost for \
-                       good, start with empty folders";
+        let way_out = "this data belongs to a different cluster than metadataServiceUri names; if that cluster's metadata is lost for \
+                       good, start with empty directories";
         differ("INSTANCEID", text(&wanted.instance_id), text(&found.instance_id), way_out);
     }
     if differences.is_empty() { Ok(()) } else { Err(CookieRefusal::Differs { place: place(), differences }) }

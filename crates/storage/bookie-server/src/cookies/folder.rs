@@ -1,4 +1,4 @@
-//! A folder's cookie, and whether the folder has ever held anything.
+//! Reads and writes the cookie of one directory, and checks whether the directory holds data.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,33 +8,33 @@ use bookkeeper_proto::Cookie;
 
 /// Name of the file with the cookie.
 const COOKIE_FILE: &str = "VERSION";
-/// Where the original keeps its files below a configured folder.
+/// The subdirectory of a configured directory in which Apache BookKeeper keeps its files.
 const ORIGINALS_FOLDER: &str = "current";
 
-/// One folder of the configuration.
+/// One configured journal, ledger or index directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Folder {
-    /// As it stands in the configuration, and so in cookies.
+    /// The path as written in the configuration, and therefore in cookies.
     pub configured: String,
-    /// Where this bookie keeps its files: a folder below the configured one, apart from the original's. So the original
-    /// finds no cookie there and refuses to start, instead of starting as an empty bookie.
+    /// The subdirectory that holds this bookie's files, separate from Apache BookKeeper's. Apache BookKeeper therefore
+    /// finds no cookie and refuses to start, instead of starting as an empty bookie.
     pub home: PathBuf,
-    /// Names in `home` that say nothing about whether it has held data: locks and marks of formats.
+    /// Prefixes of file names in `home` that do not count as data, such as lock files and format markers.
     pub ignored: &'static [&'static str],
 }
 
-/// What lies in a folder.
+/// What a directory contains.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Found {
-    /// Nothing: a new folder, or a wiped one.
+    /// Nothing: the directory is new or was wiped.
     Empty,
     /// Files, but no cookie.
     NoCookie,
-    /// A cookie. `is_bare`: there is nothing else, so it may be what a first start left that was cut short.
+    /// A cookie. `is_bare` means that there is no data, so an interrupted first start may have left it.
     Cookie { cookie: Cookie, is_bare: bool },
 }
 
-/// Why a folder cannot be used.
+/// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     #[error("cannot {doing} `{}`", path.display())]
@@ -43,19 +43,19 @@ pub enum FolderError {
     Unreadable { path: PathBuf, source: bookkeeper_proto::cookie::CookieError },
     #[error(
         "`{}` holds the files of an Apache BookKeeper bookie, which this program cannot read. To replace that bookie, let the others \
-         take over its ledgers (`decommissionbookie`, which also deletes its cookie), then give this one empty folders",
+         take over its ledgers (`decommissionbookie`, which also deletes its cookie), then start this one with empty directories",
         path.display()
     )]
     Originals { path: PathBuf },
 }
 
 impl Folder {
-    /// Where the cookie lies.
+    /// The path of the cookie file.
     pub fn cookie_file(&self) -> PathBuf {
         self.home.join(COOKIE_FILE)
     }
 
-    /// Looks; changes nothing.
+    /// Reports what the directory contains, without changing it.
     pub fn look(&self) -> Result<Found, FolderError> {
         let originals = Path::new(&self.configured).join(ORIGINALS_FOLDER);
         if names(&originals)?.next().is_some() {
@@ -76,7 +76,7 @@ impl Folder {
         }
     }
 
-    /// Puts the cookie there, whole or not at all. Durable on return.
+    /// Writes the cookie atomically. It is durable on return.
     pub fn stamp(&self, cookie: &Cookie) -> Result<(), FolderError> {
         let path = self.cookie_file();
         let new = path.with_extension("new");
@@ -91,14 +91,14 @@ impl Folder {
     }
 }
 
-/// A folder that is not there has no names in it.
+/// Lists the file names in a directory. A missing directory counts as empty.
 fn names(folder: &Path) -> Result<impl Iterator<Item = String>, FolderError> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => Some(entries),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(source) => return Err(FolderError::Io { doing: "list", path: folder.to_owned(), source }),
     };
-    // An entry that cannot be read is there: it counts as data.
+    // A directory entry that cannot be read still exists, so it counts as data.
     Ok(entries
         .into_iter()
         .flatten()

@@ -1,4 +1,4 @@
-//! What a start finds, and what comes of it.
+//! Tests of cookie validation for different states of the directories and the metadata store.
 
 use std::fs;
 use std::path::Path;
@@ -11,12 +11,12 @@ use super::*;
 
 const INSTANCE: &str = "c2549e89-78a4-454f-a4d3-87d08d3206a2";
 
-/// A bookie in a folder of its own, with a cluster in memory.
+/// A bookie in a temporary directory, with an in-memory metadata store.
 struct Site {
     folder: tempfile::TempDir,
     store: MemoryStore,
     wanted: Cookie,
-    /// Of all folders, with those that the cookie does not name yet.
+    /// All directories, including those that the stored cookie does not name yet.
     folders: Vec<Folder>,
 }
 
@@ -56,7 +56,7 @@ impl Site {
         self
     }
 
-    /// Entries in every log.
+    /// Makes every directory look as if it held entries.
     fn fill(&self) {
         for folder in &self.folders {
             fs::create_dir_all(folder.home.join("log")).unwrap();
@@ -108,7 +108,7 @@ async fn a_first_start_that_was_cut_short_is_finished() {
         assert_eq!(site.check(false).await.unwrap(), Decision::New, "{stamped} folders");
         site.assert_all_stamped().await;
     }
-    // Once there is data the cluster must know the bookie.
+    // Once there is data, the cluster must have the bookie's cookie.
     for folder in &site.folders {
         folder.stamp(&site.wanted).unwrap();
     }
@@ -122,13 +122,13 @@ async fn a_first_start_that_was_cut_short_is_finished() {
 async fn a_folder_without_its_cookie_is_refused() {
     let site = Site::new().started().await;
     site.fill();
-    // Wiped; and with it the same disk, not mounted.
+    // The directory is wiped, which looks the same as a disk that is not mounted.
     fs::remove_dir_all(&site.folders[1].home).unwrap();
     for allow_expansion in [false, true] {
         let message = refusal(site.check(allow_expansion).await);
         assert!(message.contains("not mounted, or was wiped") && message.contains("l1"), "{message}");
     }
-    // The journal, as well, though the original would stamp it if expansion is allowed.
+    // A wiped journal directory is refused too, although BookKeeper would accept it if expansion is allowed.
     let site = Site::new().started().await;
     site.fill();
     fs::remove_dir_all(&site.folders[0].home).unwrap();
@@ -155,7 +155,7 @@ async fn folders_are_added_when_that_is_allowed() {
     site.assert_all_stamped().await;
     assert_eq!(site.check(false).await.unwrap(), Decision::Known);
 
-    // Cut short between the folders and the metadata store.
+    // A start was interrupted after writing the cookie to the directories, before updating the metadata store.
     site.add_ledger_folder("l4");
     for folder in &site.folders {
         folder.stamp(&site.wanted).unwrap();
@@ -187,7 +187,7 @@ async fn what_differs_is_named() {
             assert!(message.contains(part), "{part}: {message}");
         }
     }
-    // Without expansion nothing may grow, with it nothing may shrink.
+    // Directories cannot be added without expansion, and cannot be removed even with it.
     let mut site = Site::new().started().await;
     site.wanted.ledger_folders.pop();
     site.use_folders_of_cookie();

@@ -1,10 +1,10 @@
-//! Which ledgers have been missing for long enough.
+//! Decides which ledgers have been missing from the metadata for long enough to be deleted.
 
 use std::collections::{HashMap, HashSet};
 
 use bookkeeper_proto::LedgerId;
 
-/// Ledgers that were missing in the last passes, and in how many.
+/// For each missing ledger, the number of consecutive passes in which it was missing.
 #[derive(Debug)]
 pub struct Candidates {
     missing: HashMap<LedgerId, u32>,
@@ -14,19 +14,20 @@ pub struct Candidates {
 /// What may be deleted after a pass.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// These, ascending, if a direct look confirms it.
+    /// Delete these ledgers (in ascending order) if a direct read confirms that their metadata is gone.
     Delete(Vec<LedgerId>),
-    /// So many at once that something else is likely to be wrong.
+    /// So many ledgers are due at once that a metadata problem is likely.
     TooMany { due: usize },
 }
 
 impl Candidates {
+    /// A ledger becomes due for deletion after it was missing in `passes` consecutive passes.
     pub fn new(passes: u32) -> Self {
         Self { missing: HashMap::new(), passes }
     }
 
-    /// After a complete listing: `stored` is what the bookie had before it began. A pass that failed is none, so that it neither
-    /// counts nor makes anybody start anew.
+    /// Records a complete listing. `stored` is the bookie's ledgers from before the listing began. Failed passes are
+    /// not recorded, so they neither count nor reset any count.
     pub fn pass(&mut self, stored: &[LedgerId], listed: &[LedgerId], max_share: f64, always_allowed: usize) -> Verdict {
         let listed: HashSet<LedgerId> = listed.iter().copied().collect();
         let missing = stored.iter().filter(|ledger| !listed.contains(ledger));
@@ -40,11 +41,12 @@ impl Candidates {
         Verdict::Delete(due)
     }
 
-    /// It was deleted.
+    /// Stops tracking a ledger that was deleted.
     pub fn forget(&mut self, ledger: LedgerId) {
         self.missing.remove(&ledger);
     }
 
+    /// Resets the counts of all ledgers.
     pub fn clear(&mut self) {
         self.missing.clear();
     }
@@ -63,9 +65,9 @@ mod tests {
         let mut candidates = Candidates::new(2);
         for (stored, listed, expected) in [
             (&[1, 2, 3][..], &[1, 9][..], &[][..]),
-            // 2 was seen again, 3 not.
+            // Ledger 2 is listed again, but ledger 3 is not.
             (&[1, 2, 3], &[1, 2], &[3]),
-            // As long as it is not deleted it stays due.
+            // Ledger 3 stays due until it is deleted.
             (&[1, 2, 3], &[1], &[3]),
             (&[1, 2, 3], &[1, 3], &[2]),
             (&[1], &[1], &[]),

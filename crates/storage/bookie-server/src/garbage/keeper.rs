@@ -1,4 +1,4 @@
-//! The task that makes the passes: now and then, and when an operator asks for one.
+//! The background task that runs garbage collection passes, periodically and on an operator's request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use tracing::{error, warn};
 
 use super::{Collector, GarbageError};
 
-/// What the passes did since the start.
+/// Garbage collection counters since the bookie started.
 #[derive(Debug, Default)]
 pub struct GarbageStats {
     pub passes: AtomicU64,
@@ -20,7 +20,7 @@ pub struct GarbageStats {
     pub is_forced: AtomicBool,
 }
 
-/// Looks after the passes. Dropping it ends them.
+/// The handle of the garbage collection task. Dropping it stops the task.
 #[derive(Debug)]
 pub struct GarbageKeeper {
     force: mpsc::Sender<()>,
@@ -31,14 +31,14 @@ pub struct GarbageKeeper {
 /// Intervals between passes; `None` for never.
 #[derive(Clone, Copy, Debug)]
 pub struct Intervals {
-    /// `gcWaitTime`
+    /// `gcWaitTime`: the interval between passes for deleted ledgers.
     pub dead: Option<Duration>,
-    /// `gcOverreplicatedLedgerWaitTime`
+    /// `gcOverreplicatedLedgerWaitTime`: the interval between passes for over-replicated ledgers.
     pub over_replicated: Option<Duration>,
 }
 
 impl GarbageKeeper {
-    /// The first pass comes after the first interval: ledgers must be missing in several passes anyway.
+    /// Spawns the task. The first pass runs after one interval; ledgers must be missing in several passes anyway.
     pub fn start(collector: Collector, intervals: Intervals) -> Self {
         let (force, forced) = mpsc::channel(1);
         let stats = Arc::new(GarbageStats::default());
@@ -46,7 +46,7 @@ impl GarbageKeeper {
         Self { force, stats, task }
     }
 
-    /// Asks for a pass at once. One that is asked for already counts for both.
+    /// Requests an immediate pass. A request that is still queued covers this one too.
     pub fn force(&self) {
         self.stats.is_forced.store(true, Ordering::Relaxed);
         let _ = self.force.try_send(());
@@ -73,7 +73,7 @@ async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::R
                 None => std::future::pending().await,
             }
         };
-        // Whichever comes first makes one pass; a request that is dropped here was never taken.
+        // Either branch triggers one pass. Cancelling `recv` loses no request.
         tokio::select! {
             () = pause => {}
             asked = forced.recv() => match asked {
@@ -100,13 +100,13 @@ fn count(result: Result<u64, GarbageError>, stats: &GarbageStats, deleted: &mut 
             stats.failed_passes.fetch_add(1, Ordering::Relaxed);
             let source = std::error::Error::source(&problem).map(ToString::to_string);
             match problem {
-                // Somebody has to look: either the operator's limit is wrong, or the cluster's metadata are.
+                // These need an operator: either the configured limit or the cluster's metadata is wrong.
                 GarbageError::TooMany { .. }
                 | GarbageError::OtherCluster { .. }
                 | GarbageError::Contradiction { .. } => {
                     error!(%problem, source, "garbage collection stopped")
                 }
-                _ => warn!(%problem, source, "garbage collection is put off to the next pass"),
+                _ => warn!(%problem, source, "garbage collection pass failed; retrying in the next pass"),
             }
         }
     }

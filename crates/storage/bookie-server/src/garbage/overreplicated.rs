@@ -1,4 +1,4 @@
-//! Ledgers that other bookies hold by now: auto-recovery moved them while this bookie was away.
+//! Deletes over-replicated ledgers, which auto-recovery moved to other bookies while this bookie was down.
 
 use std::time::Duration;
 
@@ -10,25 +10,26 @@ use tracing::{info, warn};
 
 use super::{Collector, GarbageError, cannot_read};
 
-/// Between tries to give a lock back.
+/// Delay between attempts to release a ledger's lock.
 const RELEASE_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 impl Collector {
-    /// Deletes closed ledgers whose metadata does not name this bookie in any ensemble. Returns how many.
+    /// Deletes closed ledgers whose metadata does not name this bookie in any ensemble, and returns their number.
     ///
-    /// An open ledger may get this bookie back at any time, so it is kept. While one is looked at, auto-recovery is kept from
-    /// giving it back to this bookie, by the lock that its workers take. Source: BookKeeper, `ScanAndCompareGarbageCollector`.
+    /// An open ledger is kept, because this bookie may rejoin its ensemble at any time. The final check holds the lock
+    /// that replication workers take, so that auto-recovery cannot assign the ledger to this bookie meanwhile. Source:
+    /// BookKeeper, `ScanAndCompareGarbageCollector`.
     pub async fn pass_over_replicated(&mut self) -> Result<u64, GarbageError> {
         self.check_cluster().await?;
         let mut deleted = 0;
         for ledger in self.ledgers.ledgers() {
-            // Without the lock first, as most ledgers are fine.
+            // Check without the lock first, because most ledgers are not over-replicated.
             if self.is_elsewhere(ledger).await? {
                 deleted += u64::from(self.delete_under_lock(ledger).await?);
             }
         }
         if deleted > 0 {
-            info!(deleted, "deleted ledgers that other bookies hold by now");
+            info!(deleted, "deleted over-replicated ledgers that have moved to other bookies");
         }
         Ok(deleted)
     }
@@ -42,11 +43,11 @@ impl Collector {
                 Ok(true) => self.delete(ledger).await.map(|()| true),
                 other => other,
             },
-            // It is being replicated, perhaps to this bookie.
+            // The ledger is being replicated, perhaps to this bookie.
             Err(error) if error.is_bad_version() => return Ok(false),
             Err(source) => {
                 if source.is_outcome_unknown() {
-                    // It may still come into being.
+                    // The lock may still be created, so wait before releasing it.
                     tokio::time::sleep(RELEASE_AGAIN_AFTER).await;
                 }
                 Err(GarbageError::Metadata { path: lock.clone(), source })
@@ -56,8 +57,8 @@ impl Collector {
         result
     }
 
-    /// Gives back a lock that is ours, or may be, however long that takes: it would keep everybody from replicating the ledger for as
-    /// long as the bookie's metadata session lasts, which may be months.
+    /// Releases a lock that this bookie holds or may hold, retrying for as long as it takes. A leaked lock would block
+    /// replication of the ledger until the bookie's metadata session ends, which may take months.
     async fn release(&self, lock: &str, holder: &Bytes) {
         let mut is_told = false;
         while let Err(error) = self.try_release(lock, holder).await {
@@ -73,7 +74,7 @@ impl Collector {
     }
 
     async fn try_release(&self, lock: &str, holder: &Bytes) -> Result<(), MetadataError> {
-        // Replication workers in this process have the same session, but each writes a token of its own.
+        // Replication workers in this process share the session, but each writes its own token.
         let is_ours = |node: Node| node.stat.mine && node.value == *holder;
         if !self.store.get(lock).await?.is_some_and(is_ours) {
             return Ok(());
@@ -84,7 +85,8 @@ impl Collector {
         }
     }
 
-    /// Whether the metadata prove that the ledger is closed and lies on other bookies. What is not understood is no proof.
+    /// Whether the metadata proves that the ledger is closed and stored only on other bookies. Metadata that cannot be
+    /// parsed is no proof.
     async fn is_elsewhere(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
         for path in self.cluster.root.possible_paths(ledger) {
             self.pace.step().await;
@@ -94,7 +96,7 @@ impl Collector {
                 matches!(metadata.state, LedgerState::Closed { .. }) && members.all(|member| *member != self.bookie)
             }));
         }
-        // No metadata at all is the other pass's business.
+        // Ledgers without metadata are left to the regular pass.
         Ok(false)
     }
 }

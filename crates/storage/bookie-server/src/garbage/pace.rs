@@ -1,10 +1,10 @@
-//! Reads of metadata, at most so many a second: every bookie of a cluster looks at all ledgers.
+//! Rate limit for metadata reads, which is needed because every bookie of a cluster scans all ledgers.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A pause before it is taken: shorter ones cost more than they spare.
+/// The shortest sleep. Shorter delays accumulate first, because sleeping for them costs more than it saves.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
@@ -18,7 +18,7 @@ impl Pace {
         Self { step: Duration::from_secs(1) / steps_per_second.max(1), next: None }
     }
 
-    /// Waits until the next step may be taken.
+    /// Waits until the next read is allowed.
     pub(super) async fn step(&mut self) {
         let now = Instant::now();
         let next = self.next.unwrap_or(now).max(now);

@@ -1,4 +1,4 @@
-//! The storage of this process as what is collected.
+//! Implements `LocalLedgers` for the bookie's storage.
 
 use async_trait::async_trait;
 use bookie::{Request, Storage};
@@ -16,7 +16,7 @@ impl LocalLedgers for Storage {
     async fn delete(&self, ledger: LedgerId) -> Result<(), BookieError> {
         let (reply, answer) = oneshot::channel();
         let done = Box::new(move |result| {
-            // A collector that was stopped meanwhile does not listen any more.
+            // The send fails only if the collector was stopped meanwhile.
             let _ = reply.send(result);
         });
         self.post(Request::Delete { ledger, done });

@@ -1,4 +1,4 @@
-//! Passes over clusters that change, fail and lie.
+//! Tests of garbage collection against metadata stores that change, fail or omit nodes.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::*;
 
 const INSTANCE: &str = "instance";
 
-/// What a bookie holds, in memory.
+/// The ledgers of a bookie, in memory.
 #[derive(Default)]
 struct Held {
     ledgers: Mutex<BTreeSet<LedgerId>>,
@@ -35,13 +35,13 @@ impl LocalLedgers for Held {
 
 type Failure = Box<dyn Fn(&str, &str) -> bool + Send + Sync>;
 
-/// A store that fails, or leaves out what is there, where a test says so.
+/// A metadata store that fails or hides nodes as a test specifies.
 struct Unreliable {
     inner: MemoryStore,
-    /// Of operation and path.
+    /// Selects the calls that fail, by operation and path.
     fails: Mutex<Failure>,
     hides: Mutex<Failure>,
-    /// Done, and nobody hears of it.
+    /// Selects the calls that take effect but lose their response.
     loses: Mutex<Failure>,
 }
 
@@ -150,7 +150,7 @@ async fn a_ledger_goes_when_it_was_missing_twice() {
     let mut world = World::new().await;
     world.remove(2).await;
     assert_eq!(world.collector.pass().await.unwrap(), 0);
-    // Comes back, as with metadata that are restored: it starts anew.
+    // The metadata comes back, as after a restore, which resets the count.
     world.put(2, Bytes::new()).await;
     assert_eq!(world.collector.pass().await.unwrap(), 0);
     world.remove(2).await;
@@ -195,7 +195,7 @@ async fn whatever_fails_nothing_is_deleted() {
             assert!(matches!(error, GarbageError::Metadata { .. }), "{operation} {part}: {error}");
         }
         assert_eq!(world.held().len(), 5, "{operation} {part}");
-        // The passes that failed are none, and the one before them still counts.
+        // Failed passes do not count, and the pass before them still does.
         world.fail(|_, _| false);
         assert_eq!(world.collector.pass().await.unwrap(), 1, "{operation} {part}");
     }
@@ -321,7 +321,7 @@ async fn ledgers_that_others_hold_by_now() {
         let mut world = World::new().await;
         world.put(3, value.clone()).await;
         let lock = "/ledgers/underreplication/locks/urL0000000003";
-        // Somebody replicates it just now.
+        // A replication worker holds the ledger's lock.
         world.store.put(lock, Bytes::new(), Expected::Absent).await.unwrap();
         assert_eq!(world.collector.pass_over_replicated().await.unwrap(), 0);
         world.store.delete(lock, Expected::Any).await.unwrap();
@@ -329,17 +329,17 @@ async fn ledgers_that_others_hold_by_now() {
         assert!(!world.store.exists(lock).await.unwrap(), "the lock is released");
         assert_eq!(world.held().contains(&3), deleted == 0);
     }
-    // Gone from the metadata: not here.
+    // This pass does not delete a ledger that has no metadata.
     let mut world = World::new().await;
     world.remove(3).await;
     assert_eq!(world.collector.pass_over_replicated().await.unwrap(), 0);
 }
 
-/// A lock that is left behind would keep everybody from replicating its ledger for as long as the bookie runs.
+/// A leaked lock would block replication of its ledger for as long as the bookie runs.
 #[tokio::test(start_paused = true)]
 async fn no_lock_outlives_its_pass() {
     const CLOSED: LedgerState = LedgerState::Closed { last_entry: EntryId(7), length: 70 };
-    // The first so many of these requests about the lock fail, or lose their answers.
+    // The first `failures` requests for the lock fail, and the first `losses` lose their responses.
     for (operation, failures, losses, deleted) in
         [("create", 0, 1, None), ("create", 1, 0, None), ("delete", 0, 1, Some(1)), ("delete", 3, 1, Some(1))]
     {
@@ -360,7 +360,7 @@ async fn no_lock_outlives_its_pass() {
         assert_eq!(result.as_ref().ok(), deleted.as_ref(), "{operation}: {result:?}");
         let locks = world.store.children("/ledgers/underreplication/locks").await.unwrap();
         assert_eq!(locks, [""; 0], "{operation} {failures} {losses}");
-        // The next pass is not kept from it either.
+        // The next pass is not blocked either.
         assert_eq!(world.collector.pass_over_replicated().await.unwrap(), 1 - deleted.unwrap_or(0));
     }
 }

@@ -1,4 +1,4 @@
-//! How answers look: plain text with a status, or JSON.
+//! Helpers that build HTTP responses (plain text with a status, or JSON) and parse parameters.
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-/// The parameters behind the path; of two equal ones the last counts.
+/// The query parameters. If a name is repeated, the last value wins.
 pub(super) type Params = HashMap<String, String>;
 
 pub(super) fn text(status: StatusCode, body: impl Into<String>) -> Response {
@@ -17,7 +17,7 @@ pub(super) fn ok(body: impl Into<String>) -> Response {
     text(StatusCode::OK, body)
 }
 
-/// 404, which is also what the original answers to wrong parameters.
+/// A 404 response, which BookKeeper also uses for invalid parameters.
 pub(super) fn not_found(body: impl Into<String>) -> Response {
     text(StatusCode::NOT_FOUND, body)
 }
@@ -26,12 +26,12 @@ pub(super) fn bad_request(body: impl Into<String>) -> Response {
     text(StatusCode::BAD_REQUEST, body)
 }
 
-/// Something below failed, in words.
+/// A 500 response with the error's message.
 pub(super) fn failed(error: impl std::fmt::Display) -> Response {
     text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 
-/// This version cannot do what the path is for.
+/// A 501 response, for an endpoint that this version does not implement.
 pub(super) fn not_there(why: &str) -> Response {
     text(StatusCode::NOT_IMPLEMENTED, why)
 }
@@ -43,14 +43,14 @@ pub(super) fn json(body: &impl Serialize) -> Response {
     }
 }
 
-/// What the original says about another method than it expects; HEAD counts as GET.
+/// Returns BookKeeper's error response unless `method` is the expected one. HEAD counts as GET.
 #[expect(clippy::result_large_err, reason = "the answer to a request is made once")]
 pub(super) fn only(wanted: &Method, method: &Method) -> Result<(), Response> {
     let is_fine = method == wanted || (wanted == Method::GET && method == Method::HEAD);
     if is_fine { Ok(()) } else { Err(not_found(format!("Not found method. Should be {wanted} method"))) }
 }
 
-/// A parameter of this name that is a number.
+/// Parses the query parameter `name` as an integer, if it is present.
 #[expect(clippy::result_large_err, reason = "the answer to a request is made once")]
 pub(super) fn number(params: &Params, name: &str) -> Result<Option<i64>, Response> {
     let Some(text) = params.get(name) else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! Pages about auto-recovery: what daemons keep about it in the metadata store, and its switches there.
+//! HTTP endpoints for auto-recovery, which read and change its state in the metadata store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::AutoRecoveryPages;
 use super::answer::{Params, bad_request, failed, json, not_found, ok, only};
 use super::bookie::settings;
 
-/// What these pages are about.
+/// The state that the auto-recovery endpoints need.
 #[derive(Clone)]
 pub(super) struct Nodes {
     pub(super) store: Arc<dyn MetadataStore>,
@@ -25,16 +25,17 @@ pub(super) struct Nodes {
     pub(super) leaving: Arc<dyn Leaving>,
 }
 
-/// Bookies that leave the cluster.
+/// Operations that remove a bookie from the cluster.
 #[async_trait]
 pub trait Leaving: Send + Sync {
-    /// Begins to copy everything that the bookie has, or had, to others, and returns; at the end its cookie may be deleted.
+    /// Starts re-replicating all ledgers of the bookie to other bookies, and returns immediately. With `delete_cookie`,
+    /// its cookie is deleted at the end.
     fn recover(&self, bookie: BookieId, delete_cookie: bool);
 
-    /// Begins to wait until the cluster's auto-recovery has replaced a stopped bookie everywhere, and returns.
+    /// Starts waiting in the background until auto-recovery has replaced a stopped bookie in all ledgers.
     ///
     /// # Errors
-    /// In words: why waiting would make no sense.
+    /// A message that says why the decommissioning cannot start.
     async fn decommission(&self, bookie: BookieId) -> Result<(), String>;
 }
 
@@ -58,12 +59,12 @@ impl Nodes {
         Ok(node.and_then(|node| decode_holder(&node.value).ok().flatten()))
     }
 
-    /// Whether auto-recovery may work in this cluster.
+    /// Whether auto-recovery is enabled for the cluster.
     pub(super) async fn is_enabled(&self) -> Result<bool, MetadataError> {
         Ok(!self.store.exists(&self.paths().disable()).await?)
     }
 
-    /// Ledgers that lack replicas, and the bookies that should hold them.
+    /// Returns the under-replicated ledgers, each with the bookies whose replicas are missing.
     pub(super) async fn under_replicated(&self) -> Result<BTreeMap<i64, Vec<String>>, MetadataError> {
         // Four levels of directories for the four 16-bit parts of the id.
         let mut paths = vec![self.paths().ledgers()];
@@ -78,7 +79,7 @@ impl Nodes {
         let mut found = BTreeMap::new();
         for path in paths {
             let ledger = path.rsplit('/').next().and_then(UnderReplicationPaths::parse_name);
-            // Replicated since it was listed, if there is no node.
+            // If the node is gone, the ledger was replicated after it was listed.
             if let (Some(ledger), Some(node)) = (ledger, self.store.get(&path).await?)
                 && let Ok(mark) = UnderReplicated::decode(&node.value)
             {
@@ -102,7 +103,7 @@ impl Nodes {
     }
 }
 
-/// The configuration of a process that only runs auto-recovery.
+/// Shows the configuration of a process that runs only auto-recovery.
 pub(super) async fn config(State(pages): State<AutoRecoveryPages>, method: Method) -> Response {
     settings(&pages.settings, &method)
 }
@@ -180,7 +181,8 @@ pub(super) async fn lost_bookie_recovery_delay(State(nodes): State<Nodes>, metho
     }
 }
 
-/// An auditor looks at the bookies when the delay is written, if it is another one or not.
+/// Triggers an audit by rewriting the recovery delay: the auditor checks the bookies on every write, even if the value
+/// is unchanged.
 pub(super) async fn trigger_audit(State(nodes): State<Nodes>, method: Method) -> Response {
     if let Err(wrong) = only(&Method::PUT, &method) {
         return wrong;
@@ -196,7 +198,7 @@ pub(super) async fn trigger_audit(State(nodes): State<Nodes>, method: Method) ->
     }
 }
 
-/// Copies what a bookie has, or had, in the background.
+/// Re-replicates a bookie's ledgers in the background.
 pub(super) async fn recover(State(nodes): State<Nodes>, method: Method, body: String) -> Response {
     if let Err(wrong) = only(&Method::PUT, &method) {
         return wrong;

@@ -1,4 +1,4 @@
-//! Pages about this bookie.
+//! HTTP endpoints for this bookie's state, disks, garbage collection and compaction.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -16,11 +16,11 @@ pub(super) async fn config(State(pages): State<Pages>, method: Method) -> Respon
     settings(&pages.settings, &method)
 }
 
-/// The configuration in force.
+/// Shows the effective configuration.
 pub(super) fn settings(settings: &[(&'static str, String)], method: &Method) -> Response {
     match *method {
         Method::GET => json(&settings.iter().map(|(key, value)| (*key, value.as_str())).collect::<BTreeMap<_, _>>()),
-        Method::PUT => not_there("the configuration is read once, at the start: change it there and restart"),
+        Method::PUT => not_there("the configuration is read only at startup: change it and restart the process"),
         _ => not_found("Not found method. Should be GET method"),
     }
 }
@@ -73,7 +73,8 @@ pub(super) async fn info(State(pages): State<Pages>, method: Method) -> Response
     json(&value!({ "freeSpace": free, "totalSpace": total }))
 }
 
-/// Of all folders, each disk once: folders of one disk have the same figures.
+/// Sums the space of all directories, counting each disk once. Directories with identical figures are assumed to share
+/// a disk.
 pub(super) fn space(pages: &Pages) -> Space {
     let state = pages.storage.state();
     let mut seen = Vec::new();
@@ -113,7 +114,7 @@ pub(super) async fn list_disk_file(
     let asked = params.get("file_type").map(String::as_str).filter(|kind| kinds.contains(kind));
     let mut found = BTreeMap::new();
     for kind in kinds.into_iter().filter(|kind| asked.is_none_or(|asked| asked == *kind)) {
-        // Indexes lie in the segments.
+        // There are no index files, because indexes are stored in the segments.
         let names = match kind {
             "journal" => files(&pages, "log", ".seg"),
             "entrylog" => files(&pages, "sorted", ".sorted"),
@@ -124,7 +125,7 @@ pub(super) async fn list_disk_file(
     json(&found)
 }
 
-/// Names of files, each with a tab behind it, as the original lists them.
+/// Lists file names, each followed by a tab, as BookKeeper does.
 fn files(pages: &Pages, folder: &str, ending: &str) -> String {
     let mut names = Vec::new();
     for home in &*pages.folders {
@@ -141,7 +142,7 @@ pub(super) async fn expand_storage(method: Method) -> Response {
         return wrong;
     }
     not_there(
-        "folders are added at a start: name them in ledgerDirectories and start once with allowStorageExpansion=true",
+        "directories can be added only at startup: list them in ledgerDirectories and start once with allowStorageExpansion=true",
     )
 }
 
@@ -152,7 +153,7 @@ pub(super) async fn gc(State(pages): State<Pages>, method: Method, body: String)
                 Ok(order) => order,
                 Err(error) => return bad_request(format!("Failed to handle the request, exception: {error}")),
             };
-            // First what is dead, so that compaction need not move it.
+            // Deleted ledgers are collected first, so that compaction need not copy them.
             pages.garbage.force();
             let status = pages.storage.compaction_status();
             for (kind, name, run) in [
@@ -220,7 +221,8 @@ pub(super) async fn resume_compaction(State(pages): State<Pages>, method: Method
     not_found("Not found method. Should be PUT to resume major or minor compaction, Or GET to get compaction state.")
 }
 
-/// `word`: how the original begins the names of the parameters and, with a capital letter, its answers.
+/// `word` is the prefix of BookKeeper's parameter names (`suspend` or `resume`). Its responses begin with the same
+/// word, capitalized.
 fn switch_compaction(pages: &Pages, body: &str, word: &str, suspended: bool) -> Response {
     let order = serde_json::from_str::<Value>(body).unwrap_or_default();
     let asked = |kind: &str| order.get(format!("{word}{kind}")).and_then(Value::as_bool);
@@ -245,7 +247,7 @@ pub(super) async fn entry_location_compact(method: Method) -> Response {
     match method {
         Method::GET => json(&value!({})),
         Method::PUT => {
-            not_there("there is no RocksDB here: indexes lie in the segments of the log and are never compacted")
+            not_there("this bookie does not use RocksDB: indexes are stored in the log segments and are never compacted")
         }
         _ => text(
             StatusCode::METHOD_NOT_ALLOWED,

@@ -1,4 +1,4 @@
-//! Pages about the cluster's bookies.
+//! HTTP endpoints for the cluster's bookies.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ pub(super) async fn list_bookie_info(State(pages): State<Pages>, method: Method)
     };
     let (mut lines, mut sum) = (serde_json::Map::new(), Space::default());
     for bookie in all {
-        // One that does not answer is left out.
+        // A bookie that does not answer is omitted.
         if let Ok(space) = pages.peers.space(&bookie).await {
             lines.insert(bookie.0, format!(": {},", Shown(space)).into());
             sum = Space { free: sum.free + space.free, total: sum.total + space.total };
@@ -82,7 +82,7 @@ impl std::fmt::Display for Shown {
     }
 }
 
-/// As the original puts it behind the bytes: in steps of 1000, with up to three places, rounded down.
+/// Formats the size that BookKeeper appends to a byte count: in powers of 1000, rounded down to at most three decimals.
 pub(super) fn readable(bytes: u64) -> String {
     let (mut unit, mut scale) = (0, 1_u64);
     while bytes / scale >= 1000 && unit < 4 {

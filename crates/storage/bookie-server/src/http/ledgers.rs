@@ -1,4 +1,4 @@
-//! Pages about the cluster's ledgers.
+//! HTTP endpoints for the cluster's ledgers.
 
 use axum::extract::{Query, State};
 use axum::http::{Method, StatusCode};
@@ -11,12 +11,12 @@ use serde_json::{Map, Value, json as value};
 use super::Pages;
 use super::answer::{Params, bad_request, failed, json, not_found, number, only, text};
 
-/// Ledgers a page, where metadata are shown.
+/// Ledgers per page of a listing that includes metadata.
 const LEDGERS_PER_PAGE: usize = 100;
-/// Entries a page.
+/// Entries per page.
 const ENTRIES_PER_PAGE: i64 = 1000;
 
-/// The ledger that is asked for; ids of ledgers are never negative.
+/// Parses the `ledger_id` parameter, which must not be negative.
 #[expect(clippy::result_large_err, reason = "the answer to a request is made once")]
 fn ledger(params: &Params) -> Result<Option<LedgerId>, Response> {
     match number(params, "ledger_id")? {
@@ -25,7 +25,7 @@ fn ledger(params: &Params) -> Result<Option<LedgerId>, Response> {
     }
 }
 
-/// The metadata of a ledger, wherever they lie, and where.
+/// Reads a ledger's metadata from whichever path holds it, and returns the path too.
 async fn read_metadata(pages: &Pages, ledger: LedgerId) -> Result<(String, LedgerMetadata), Response> {
     for path in pages.root.possible_paths(ledger) {
         if let Some(node) = pages.store.get(&path).await.map_err(failed)? {
@@ -73,7 +73,7 @@ pub(super) async fn list(State(pages): State<Pages>, Query(params): Query<Params
         };
         let mut found = Map::new();
         for &ledger in shown {
-            // Deleted since it was listed, if it cannot be read.
+            // A ledger that cannot be read is assumed to have been deleted after it was listed.
             if let Ok((_, metadata)) = read_metadata(&pages, ledger).await {
                 found.insert(ledger.to_string(), decoded(ledger, &metadata));
             }
@@ -95,7 +95,7 @@ pub(super) async fn metadata(State(pages): State<Pages>, Query(params): Query<Pa
     }
 }
 
-/// The fields as the original names them; but for the password, which is nobody's business.
+/// Renders the metadata with BookKeeper's field names. The password is omitted on purpose.
 fn decoded(ledger: LedgerId, metadata: &LedgerMetadata) -> Value {
     let (state, last_entry, length) = match metadata.state {
         LedgerState::Open => ("OPEN", EntryId::NONE, 0),
@@ -151,7 +151,7 @@ pub(super) async fn read(State(pages): State<Pages>, Query(params): Query<Params
         }
         let last = (last >= 0).then_some(EntryId(last));
         for (entry, payload) in pages.peers.read(asked, EntryId(first), last).await.map_err(failed)? {
-            // As the original shows what is not ASCII.
+            // Like BookKeeper, show bytes that are not ASCII as replacement characters.
             let shown =
                 payload.iter().map(|byte| if byte.is_ascii() { *byte as char } else { char::REPLACEMENT_CHARACTER });
             found.insert(entry.to_string(), shown.collect::<String>().into());

@@ -1,4 +1,4 @@
-//! `/metrics` in Prometheus' text format, with the original's names for what exists here.
+//! `/metrics` in the Prometheus text format, with BookKeeper's metric names wherever an equivalent exists.
 
 use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use super::answer::text;
 use super::{AutoRecoveryPages, Pages, Served};
 
-/// The values of one name.
+/// A metric family: all samples of one metric name.
 #[derive(Clone, Debug)]
 pub struct Family {
     pub name: String,
@@ -18,7 +18,7 @@ pub struct Family {
     pub metrics: Vec<Metric>,
 }
 
-/// What the values are to Prometheus.
+/// The Prometheus type of a metric family.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Counter,
@@ -26,29 +26,31 @@ pub enum Kind {
     Summary,
 }
 
-/// One value, with labels in the order in which they are shown.
+/// One sample, with its labels in output order.
 #[derive(Clone, Debug)]
 pub struct Metric {
-    /// Behind the family's name: empty, `_sum` or `_count`.
+    /// The suffix of the family's name: empty, `_sum` or `_count`.
     pub suffix: &'static str,
     pub labels: Vec<(&'static str, String)>,
     pub value: f64,
 }
 
-/// How long something took, or how large something was.
+/// A distribution of durations or sizes.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Summary {
     pub count: u64,
     pub sum: f64,
-    /// Share and value.
+    /// Pairs of quantile (0.0 to 1.0) and value.
     pub quantiles: Vec<(f64, f64)>,
 }
 
 impl Family {
+    /// Creates a gauge family with one unlabelled sample.
     pub fn gauge(name: impl Into<String>, value: f64) -> Self {
         Self::single(name, Kind::Gauge, value)
     }
 
+    /// Creates a counter family with one unlabelled sample.
     pub fn counter(name: impl Into<String>, value: f64) -> Self {
         Self::single(name, Kind::Counter, value)
     }
@@ -57,7 +59,7 @@ impl Family {
         Self { name: name.into(), kind, metrics: vec![Metric { suffix: "", labels: Vec::new(), value }] }
     }
 
-    /// Successes and failures of one operation, as the original labels them.
+    /// Creates the summary family of one operation, split by BookKeeper's `success` label.
     pub fn summary(name: impl Into<String>, succeeded: &Summary, failed: &Summary) -> Self {
         let success = |text: &str| vec![("success", text.to_owned())];
         Self::summaries(name, [(success("false"), failed), (success("true"), succeeded)])
@@ -81,7 +83,7 @@ impl Family {
     }
 }
 
-/// As the original writes quantiles: `0.5`, `1.0`.
+/// Formats a quantile as BookKeeper does: `0.5`, `1.0`.
 fn shown(share: f64) -> String {
     format!("{share:?}")
 }
@@ -132,7 +134,7 @@ fn write(families: &[Family]) -> String {
     page
 }
 
-/// What the storage, the registration and the collection of garbage count.
+/// Collects the metrics of the storage, the registration and garbage collection.
 fn of_bookie(pages: &Pages) -> Vec<Family> {
     let (stats, state) = (pages.storage.stats(), pages.storage.state());
     let garbage = pages.garbage.stats();
@@ -193,7 +195,7 @@ fn of_bookie(pages: &Pages) -> Vec<Family> {
     all.push(of_each("bookie_journal_JOURNAL_WRITE_BYTES", Kind::Counter, &|stats| stats.written_bytes));
     for folder in &state.folders {
         if let Some(space) = folder.space {
-            // Percent, with the folder in the name.
+            // The value is a percentage, and the directory is part of the metric name.
             let name = format!("bookie_ledger_dir_{}_usage", folder.path.replace('/', "_"));
             all.push(Family::gauge(name, space.used_share() * 100.0));
         }

@@ -1,4 +1,4 @@
-//! Whether the bookie can write and read, by doing so.
+//! The sanity endpoint, which checks the bookie by writing an entry and reading it back.
 
 use std::sync::Arc;
 
@@ -27,14 +27,15 @@ pub(super) async fn page(State(pages): State<Pages>, method: Method) -> Response
         && match try_it(&pages).await {
             Ok(()) => true,
             Err(reason) => {
-                tracing::warn!(reason, "the bookie's own test failed");
+                tracing::warn!(reason, "bookie sanity check failed");
                 false
             }
         };
     json(&value!({ "passed": passed, "readOnly": is_read_only }))
 }
 
-/// A ledger of one entry on this bookie alone: written durably, read back, deleted. Nobody else hears of it.
+/// Durably writes a ledger of one entry on this bookie, reads it back and deletes it. The ledger has no metadata, so no
+/// other process sees it.
 async fn try_it(pages: &Pages) -> Result<(), String> {
     let ledger = draw_id(pages).await?;
     let tried = write_and_read(&pages.storage, ledger).await;
@@ -42,12 +43,12 @@ async fn try_it(pages: &Pages) -> Result<(), String> {
     tried.and(deleted)
 }
 
-/// An id that no other ledger has or will have.
+/// Allocates a ledger id that no other ledger has or will have.
 async fn draw_id(pages: &Pages) -> Result<LedgerId, String> {
     let prefix = format!("{}/idgen/ID-", pages.root);
     let created = pages.store.create(&prefix, Bytes::new(), CreateMode::EphemeralSequential).await;
     let created = created.map_err(|error| error.to_string())?;
-    // The number is taken; the node would go with the session.
+    // The id stays allocated. If the delete fails, the node disappears with the session.
     let _ = pages.store.delete(&created.path, Expected::Any).await;
     let id = created.path.strip_prefix(&prefix).and_then(|digits| digits.parse().ok());
     id.map(LedgerId).ok_or_else(|| format!("`{}` holds no number", created.path))
@@ -64,12 +65,12 @@ async fn write_and_read(storage: &Arc<Storage>, ledger: LedgerId) -> Result<(), 
     let (sender, mut ends) = mpsc::unbounded_channel();
     let sink: Arc<dyn AddSink> = Arc::new(Ends(sender));
     storage.add(AddOp { ledger, entry: EntryId(0), key, recovery: false, bytes, owner: 0, seat: Seat(0) }, &sink);
-    let done = ends.recv().await.ok_or("the storage went away")?;
+    let done = ends.recv().await.ok_or("the storage was shut down")?;
     done.result.map_err(|error| error.to_string())?;
     let reader = storage.reader();
     let read = tokio::task::spawn_blocking(move || reader.read(ledger, EntryId(0))).await;
     let read = read.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    if read == written { Ok(()) } else { Err("what was read is not what was written".to_owned()) }
+    if read == written { Ok(()) } else { Err("the entry that was read differs from the entry that was written".to_owned()) }
 }
 
 struct Ends(mpsc::UnboundedSender<AddDone>);
@@ -77,7 +78,7 @@ struct Ends(mpsc::UnboundedSender<AddDone>);
 impl AddSink for Ends {
     fn added(&self, done: Vec<AddDone>) {
         for done in done {
-            // Whoever asked may have gone.
+            // The send fails only if the request was cancelled.
             let _ = self.0.send(done);
         }
     }

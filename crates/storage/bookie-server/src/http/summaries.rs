@@ -1,4 +1,4 @@
-//! How long requests and commits take, under the original's names.
+//! Latency summaries of requests and commits, and the wire server's counters, under BookKeeper's metric names.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use tokio::time::Instant;
 use super::metrics::{Family, Summary};
 use crate::wire::{Latencies, Op, OpLatencies, WireStats};
 
-/// Quantiles are of this long at least, and of twice as long at most, if somebody asks in between.
+/// Quantiles cover at least this period, and at most twice as long if the metrics are scraped regularly.
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// The shares that the original shows.
+/// The quantiles that BookKeeper exports.
 const SHARES: [f64; 7] = [0.5, 0.75, 0.95, 0.99, 0.999, 0.9999, 1.0];
 
-/// Families of one operation.
+/// Returns the names of the metric families for one operation.
 fn names(op: Op) -> &'static [&'static str] {
     match op {
         Op::Add => &["bookkeeper_server_ADD_ENTRY", "bookkeeper_server_ADD_ENTRY_REQUEST", "bookie_BOOKIE_ADD_ENTRY"],
@@ -40,7 +40,7 @@ fn names(op: Op) -> &'static [&'static str] {
     }
 }
 
-/// The counters as they were a while ago, so that quantiles are of what happened lately.
+/// Earlier snapshots of the counters, so that quantiles describe only recent requests.
 #[derive(Default)]
 pub(super) struct Window {
     /// Oldest first, at most two.
@@ -50,7 +50,7 @@ pub(super) struct Window {
 struct Mark {
     /// In the order of [`Op::ALL`].
     requests: Vec<OpLatencies>,
-    /// In the order of the folders.
+    /// In the order of the log directories.
     commits: Vec<CommitStats>,
 }
 
@@ -89,7 +89,7 @@ fn of_requests(now: &[OpLatencies], before: Option<&Vec<OpLatencies>>) -> Vec<Fa
 
 type OfCommits = fn(&CommitStats) -> &Distribution;
 
-/// Names, what they are of, and by what that is divided: times are shown in milliseconds.
+/// Each row is a metric name, the distribution behind it, and a divisor, which converts times to milliseconds.
 const COMMITS: [(&str, OfCommits, f64); 7] = [
     ("bookie_journal_JOURNAL_ADD_ENTRY", |stats| &stats.answer_us, 1000.0),
     ("bookie_journal_JOURNAL_QUEUE_LATENCY", |stats| &stats.queue_us, 1000.0),
@@ -127,7 +127,7 @@ fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }
 
-/// Count and sum since the start, quantiles since `before`, in milliseconds.
+/// Builds a summary in milliseconds: count and sum since startup, quantiles since `before`.
 fn summary(all: &Latencies, before: Option<&Latencies>) -> Summary {
     let lately = before.map_or_else(|| all.clone(), |before| all.since(before));
     Summary {
@@ -144,7 +144,7 @@ fn of_counts(wire: &WireStats) -> Vec<Family> {
     vec![
         gauge("bookkeeper_server_ADD_ENTRY_IN_PROGRESS", counts.adds_in_progress),
         gauge("bookkeeper_server_READ_ENTRY_IN_PROGRESS", counts.reads_in_progress),
-        // One limit stops the reading of a connection, whatever it would have sent.
+        // A blocked connection is not read at all, so the same count applies to adds and reads.
         gauge("bookkeeper_server_ADD_ENTRY_BLOCKED", counts.connections_blocked),
         gauge("bookkeeper_server_READ_ENTRY_BLOCKED", counts.connections_blocked),
         counter("bookkeeper_server_ADD_ENTRY_REJECTED", counts.adds_rejected),

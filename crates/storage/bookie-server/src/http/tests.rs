@@ -1,4 +1,4 @@
-//! Requests and answers, as tables, against a bookie on a disk of its own.
+//! Table tests of the HTTP endpoints against a bookie in a temporary directory.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,7 +23,7 @@ struct Stage {
     _status: watch::Sender<Status>,
 }
 
-/// Other bookies of which one answers.
+/// Fake peer bookies, of which only one answers.
 struct Scripted;
 
 #[async_trait]
@@ -62,7 +62,7 @@ impl Stage {
         let folder = tempfile::tempdir().unwrap();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(folder.path().join("hulse")).unwrap());
         let log = ::bookie::LogFolder { path: folder.path().display().to_string(), disk: Ok(disk) };
-        // However full the disk of the machine is.
+        // The test must pass however full the machine's disk is.
         let disk_use = ::bookie::DiskUseConfig { threshold: 1.0, ..::bookie::DiskUseConfig::default() };
         let config = ::bookie::StorageConfig { disk_use, ..::bookie::StorageConfig::default() };
         let storage = Arc::new(Storage::open(&config, vec![log]).unwrap().0);
@@ -103,7 +103,7 @@ impl Stage {
         let answer = bookie_pages(self.pages.clone()).oneshot(request).await.unwrap();
         let status = answer.status();
         let body = axum::body::to_bytes(answer.into_body(), 1 << 20).await.unwrap();
-        // As the reader sees it who does not care for spaces.
+        // Remove the whitespace of pretty-printed JSON.
         (status, String::from_utf8(body.to_vec()).unwrap().replace("\n", "").replace(": ", ":").replace("  ", ""))
     }
 
@@ -130,7 +130,7 @@ async fn pages_about_this_bookie() {
             ("GET bookie/is_ready", "", 503, "not fully started"),
             ("GET bookie/state", "", 200, "\"running\":false"),
             ("GET config/server_config", "", 200, "{\"bookiePort\":\"3181\"}"),
-            ("PUT config/server_config", "{}", 501, "read once"),
+            ("PUT config/server_config", "{}", 501, "read only at startup"),
             ("GET bookie/info", "", 200, "\"freeSpace\":"),
             ("GET bookie/last_log_mark", "", 200, "{"),
             ("GET bookie/list_disk_file?file_type=journal", "", 200, "{\"journal files\":\""),

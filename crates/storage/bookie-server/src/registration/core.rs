@@ -1,8 +1,9 @@
-//! Which of its two nodes a bookie has, and what it does next about them.
+//! The state machine of a bookie's registration: tracks its writable and read-only nodes and decides the next
+//! operation.
 
 use metadata::{Session, SessionState};
 
-/// The list that a bookie stands in.
+/// Whether a bookie is registered as writable or as read-only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
     Writable,
@@ -18,17 +19,18 @@ impl Mode {
     }
 }
 
+/// The state of a bookie's registration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Status {
-    /// In no list, or not known to be: at the start, and after the session was lost.
+    /// The bookie is not known to be registered: at startup, and after the session was lost.
     Unregistered,
     Registered(Mode),
-    /// At the start another process stood in the list for longer than its session could have outlived it. The end.
+    /// At startup, another process held the registration for longer than the session timeout. This state is final.
     Refused,
 }
 
 impl Status {
-    /// As the metric `bookie_SERVER_STATUS` says it.
+    /// The value of the metric `bookie_SERVER_STATUS`.
     pub fn number(self) -> i8 {
         match self {
             Status::Unregistered | Status::Refused => -1,
@@ -42,44 +44,44 @@ impl Status {
     }
 }
 
-/// What happened.
+/// An input of the registration state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegistrationEvent {
-    /// The bookie takes writes from now on, or does not.
+    /// The bookie should be registered in this mode from now on.
     Wanted(Mode),
     Session(Session),
-    /// The end of [`Operation::Create`], begun in the session of this generation.
+    /// The result of an [`Operation::Create`] that started in the session with this generation.
     Created {
         mode: Mode,
         generation: u64,
         creation: Creation,
     },
-    /// The end of [`Operation::Delete`]: whether the node is gone.
+    /// The result of an [`Operation::Delete`]. `done` says whether the node is gone.
     Deleted {
         mode: Mode,
         generation: u64,
         done: bool,
     },
-    /// One of the nodes was deleted, by whomever.
+    /// One of the nodes was deleted, by this bookie or by another client.
     Vanished(Mode),
-    /// Events were lost.
+    /// Watch events were lost, so the state of both nodes is unknown.
     Suspect,
-    /// It is as late as was asked for.
+    /// The time requested by [`Effect::WakeAt`] has come.
     Tick,
 }
 
-/// How it ended to create a node.
+/// The result of creating a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Creation {
-    /// It is there, and of our session.
+    /// The node exists and belongs to this session.
     Ours,
-    /// It is there, of another session.
+    /// The node exists and belongs to another session.
     Occupied,
-    /// It is not there, or that is not known.
+    /// The node does not exist, or its state is unknown.
     Failed,
 }
 
-/// What is to be done in the metadata store; one at a time.
+/// An operation on the metadata store. Only one runs at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Operation {
     Create(Mode),
@@ -94,19 +96,20 @@ impl Operation {
     }
 }
 
+/// An action that the driver of a [`Registration`] must perform.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     Start(Operation),
-    /// Wants [`RegistrationEvent::Tick`] at this time; replaces earlier wishes.
+    /// Send [`RegistrationEvent::Tick`] at this time, in milliseconds. Replaces any earlier request.
     WakeAt(u64),
-    /// It is something else from now on.
+    /// Publish the new status.
     Status(Status),
 }
 
-/// Looks after a bookie's place in the cluster's lists.
+/// Keeps a bookie registered in the requested mode.
 ///
-/// Invariant: while the session lasts, the bookie is in at least one list from its first registration on: it leaves a list only
-/// when it stands in the other.
+/// Invariant: from the first registration until the session ends, the bookie is in at least one list, because it leaves
+/// a list only after it has joined the other.
 #[derive(Debug)]
 pub struct Registration {
     wanted: Mode,
@@ -115,14 +118,14 @@ pub struct Registration {
     read_only: Node,
     work: Work,
     status: Status,
-    /// An older registration that was there when we came, since when.
+    /// The time at which another session's node was first found in the way.
     occupied_since: Option<u64>,
     was_registered: bool,
     patience_ms: u64,
     failures: u32,
 }
 
-/// What is known of one of the nodes.
+/// The known state of one of the two nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Node {
     Unknown,
@@ -133,20 +136,21 @@ enum Node {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Work {
     Idle,
-    /// Waits for the end of an operation.
+    /// An operation is in progress.
     Running,
-    /// Waits for this time.
+    /// Waiting until this time before the next attempt.
     Until(u64),
 }
 
-/// Between looks at a node that is another session's, if its end is not noticed.
+/// Interval for rechecking another session's node, in case its deletion is not reported.
 const LOOK_MS: u64 = 1000;
-/// After a failure, doubling up to the second.
+/// The backoff after a failure, which doubles up to `LAST_RETRY_MS`.
 const FIRST_RETRY_MS: u64 = 100;
 const LAST_RETRY_MS: u64 = 10_000;
 
 impl Registration {
-    /// `patience_ms`: how long another session's node is waited for before the first registration is refused.
+    /// `session_timeout_ms` is how long to wait for another session's node to disappear before the first registration
+    /// is refused.
     pub fn new(wanted: Mode, session: Session, patience_ms: u64) -> Self {
         Self {
             wanted,
@@ -162,7 +166,7 @@ impl Registration {
         }
     }
 
-    /// `now`: milliseconds that only grow.
+    /// Applies an event and appends the resulting effects to `out`. `now` is a monotonic time in milliseconds.
     pub fn on_event(&mut self, now: u64, event: RegistrationEvent, out: &mut Vec<Effect>) {
         if self.status.is_end() {
             return;
@@ -183,7 +187,7 @@ impl Registration {
                         *self.node(mode) = Node::Ours;
                         (self.failures, self.occupied_since) = (0, None);
                     }
-                    // Of a session that is over: so is the node.
+                    // The node was created in a session that has ended, so it is gone too.
                     Creation::Ours => {}
                     Creation::Occupied => {
                         let since = *self.occupied_since.get_or_insert(now);
@@ -208,7 +212,7 @@ impl Registration {
                 }
             }
             RegistrationEvent::Vanished(mode) => {
-                // Our own deletion is heard of, too; then it is known to be gone, or is about to be.
+                // This bookie's own deletions are reported too; that node is known to be gone, or soon will be.
                 if *self.node(mode) == Node::Ours && self.wanted == mode {
                     *self.node(mode) = Node::Unknown;
                 }
@@ -230,7 +234,7 @@ impl Registration {
     fn decide(&mut self, out: &mut Vec<Effect>) {
         match self.session.state {
             SessionState::Alive => {}
-            // The nodes may still be ours; nothing can be done about them now.
+            // The nodes may still exist, but nothing can be done until the session resumes.
             SessionState::Suspended => return,
             SessionState::Lost => return self.set_status(Status::Unregistered, out),
         }
@@ -243,7 +247,7 @@ impl Registration {
         if *self.node(wanted) != Node::Ours {
             self.start(Operation::Create(wanted), out);
         } else if *self.node(other) != Node::Gone {
-            // Also one that a former session left: while it is there, clients take the bookie for what it no longer is.
+            // This also deletes a node left by an earlier session, which would show clients the wrong mode.
             self.start(Operation::Delete(other), out);
         } else {
             self.was_registered = true;
@@ -287,9 +291,12 @@ impl Registration {
 mod tests {
     use super::*;
 
-    /// Events: `go` the start; `rw`, `ro` wanted; `ok`, `occupied`, `fail`: the end of the operation under way, `late` its success
-    /// after the session was exchanged; `lost`, `back`, `pause`, `resume` the session; `gone-rw`, `gone-ro`, `resync`; `+5` so many
-    /// ms later. Effects: `+rw` create, `-ro` delete, `@9` wake at, `=rw` status.
+    /// Runs a script of `event: expected effects` lines.
+    ///
+    /// Events: `go` starts; `rw` and `ro` request a mode; `ok`, `occupied` and `fail` end the running operation, and
+    /// `late` is its success after the session was replaced; `lost`, `back`, `pause` and `resume` change the session;
+    /// `gone-rw`, `gone-ro` and `resync` are watch events; `+5` advances the time by 5 ms. Effects: `+rw` create, `-ro`
+    /// delete, `@9` wake at, `=rw` status.
     #[track_caller]
     fn check(script: &str) {
         let mut session = Session { state: SessionState::Alive, generation: 1, timeout: std::time::Duration::MAX };
@@ -451,7 +458,8 @@ mod tests {
              occupied: =refused
              rw:",
         );
-        // Once registered it never gives up: what is there is the node of its own former session.
+        // After its first registration the bookie never gives up, because the node in the way is from its own earlier
+        // session.
         check(
             "go: +rw
              ok: -ro

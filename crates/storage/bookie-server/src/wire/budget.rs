@@ -1,4 +1,4 @@
-//! What all connections together may hold or have in progress.
+//! Limits on memory and on requests in progress, shared by all connections.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::task::{Context, Poll, Waker};
@@ -8,35 +8,36 @@ use parking_lot::{Condvar, Mutex};
 
 use super::reads::Urgency;
 
-/// No connection has this id.
+/// A value that is never a connection id.
 const NOBODY: u64 = 0;
 
-/// Counts something that is limited. What is there already is charged in any case; whoever would bring more waits for room.
+/// A counter with a limit. Resources that are already in use are always charged; a caller that wants more waits for
+/// capacity.
 ///
-/// The pieces of large frames are charged before they are read. Many half-read frames could use up all there is, and none could ever be
-/// completed; so one frame at a time may go beyond the limit, by the length of the largest: where completed ones have used that up, it
-/// waits until some of them are done with.
+/// The pieces of large frames are charged before they are read. Many half-read frames could use up the whole budget so
+/// that none ever completes. One frame at a time may therefore exceed the limit, by up to the maximum frame size. If
+/// completed frames have used up that margin, the frame waits until some of them are released.
 #[derive(Debug)]
 pub(super) struct Budget {
     limit: usize,
-    /// For the frame that may go beyond the limit.
+    /// The limit for the one frame that may exceed `limit`.
     hard_limit: usize,
     used: AtomicUsize,
     /// The connection whose large frame may go beyond the limit.
     completing: AtomicU64,
-    /// Whether anybody may wait: spares the releasing side the lock.
+    /// Whether there may be waiters. If not, releasing does not take the lock.
     is_contended: AtomicBool,
     waiters: Mutex<Vec<Waker>>,
     freed: Condvar,
 }
 
 impl Budget {
-    /// `None`: it is only counted.
+    /// With `None`, usage is counted but not limited.
     pub(super) fn new(limit: Option<usize>) -> Budget {
         Budget::with_frames(limit.unwrap_or(usize::MAX), 0)
     }
 
-    /// `largest_frame`: of those that are charged by [`Budget::poll_frame`].
+    /// `largest_frame` is the maximum size of the frames charged by [`Budget::poll_frame`].
     pub(super) fn with_frames(limit: usize, largest_frame: usize) -> Budget {
         Budget {
             limit,
@@ -57,12 +58,12 @@ impl Budget {
         self.has_room_beside(0)
     }
 
-    /// Whether there is room beside what is charged and `uncharged`.
+    /// Whether capacity is left after the current charges plus `uncharged`.
     pub(super) fn has_room_beside(&self, uncharged: usize) -> bool {
         self.used().saturating_add(uncharged) < self.limit
     }
 
-    /// Urgent reads may use as much again: they must not wait for readers that do not read.
+    /// Urgent reads may use twice the limit, so that they never wait for clients that do not read their responses.
     pub(super) fn has_room_for(&self, urgency: Urgency) -> bool {
         match urgency {
             Urgency::Ordinary => self.has_room(),
@@ -70,7 +71,7 @@ impl Budget {
         }
     }
 
-    /// Whether somebody waited for room lately.
+    /// Whether a caller has waited for capacity since the last wake-up.
     pub(super) fn is_contended(&self) -> bool {
         self.is_contended.load(SeqCst)
     }
@@ -90,13 +91,13 @@ impl Budget {
         }
     }
 
-    /// Ready when there is room; else the task is woken when there may be.
+    /// Ready if there is capacity. Otherwise the task is woken when there may be.
     pub(super) fn poll_room(&self, cx: &mut Context<'_>) -> Poll<()> {
         if self.has_room() {
             return Poll::Ready(());
         }
         self.register(cx);
-        // Room that came before the registration woke nobody.
+        // Check again: capacity released before the registration did not wake this task.
         if self.has_room() { Poll::Ready(()) } else { Poll::Pending }
     }
 
@@ -109,7 +110,7 @@ impl Budget {
         if self.try_frame(connection, amount) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns what was charged for a frame that is complete, or never will be.
+    /// Releases the charge of a frame that is complete or abandoned.
     pub(super) fn release_frame(&self, connection: u64, amount: usize) {
         let had_place = self.completing.compare_exchange(connection, NOBODY, SeqCst, SeqCst).is_ok();
         self.release(amount);
@@ -118,13 +119,14 @@ impl Budget {
         }
     }
 
-    /// Blocks this thread until there is room or `is_over` says so.
+    /// Blocks this thread until there is capacity or `is_over` returns true.
     pub(super) fn wait_for_room(&self, urgency: Urgency, is_over: impl Fn() -> bool) {
         while !self.has_room_for(urgency) && !is_over() {
             let mut waiters = self.waiters.lock();
             self.is_contended.store(true, SeqCst);
             if !self.has_room_for(urgency) {
-                // The time is for `is_over`, which wakes nobody, and for urgent reads, which may go on before others are woken.
+                // The timeout is needed for `is_over`, which sends no notification, and for urgent reads, which may
+                // proceed before other waiters are woken.
                 let _ = self.freed.wait_for(&mut waiters, Duration::from_millis(100));
             }
         }
@@ -138,7 +140,7 @@ impl Budget {
         if take(self.limit) {
             return true;
         }
-        // Whoever has the place keeps it while it waits.
+        // The connection that may exceed the limit keeps that permission while it waits.
         let place = self.completing.compare_exchange(NOBODY, connection, SeqCst, SeqCst);
         (place.is_ok() || place == Err(connection)) && take(self.hard_limit)
     }
@@ -221,14 +223,14 @@ mod tests {
         let mut cx = Context::from_waker(&waker);
         let budget = Budget::with_frames(10, 6);
         assert!(budget.poll_frame(1, 6, &mut cx).is_ready());
-        // Complete: from now on it is an add in progress.
+        // The frame is complete and is now charged as an add in progress.
         budget.release_frame(1, 6);
         budget.charge(6);
         assert!(budget.poll_frame(2, 6, &mut cx).is_ready(), "beyond the limit");
         budget.release_frame(2, 6);
         budget.charge(6);
         assert!(budget.poll_frame(1, 6, &mut cx).is_pending(), "beyond what the largest frame may take");
-        assert!(budget.poll_frame(2, 1, &mut cx).is_pending(), "the place is taken");
+        assert!(budget.poll_frame(2, 1, &mut cx).is_pending(), "another connection may exceed the limit");
         budget.release(2);
         assert_eq!(woken.0.load(SeqCst), 1);
         assert!(budget.poll_frame(1, 6, &mut cx).is_ready());

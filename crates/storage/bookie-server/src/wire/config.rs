@@ -1,3 +1,5 @@
+//! Settings of the wire server.
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -5,48 +7,53 @@ use bookkeeper_proto::wire::DEFAULT_MAX_FRAME_BYTES;
 
 use super::TlsConfig;
 
-/// How a bookie serves its port. [`WireConfig::default`] has the original's values where the original has any.
+/// Settings of the wire server. [`WireConfig::default`] uses BookKeeper's defaults where they exist.
 ///
-/// Nothing here can be zero and mean "off": what can be off is an `Option`.
+/// Zero never means "off": settings that can be disabled are an `Option`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WireConfig {
-    /// `bookiePort`, `listeningInterface`. Port 0: any that is free.
+    /// `bookiePort` and `listeningInterface`. Port 0 picks a free port.
     pub address: SocketAddr,
     /// `serverNumIOThreads`: threads that serve connections, at least one.
     pub io_threads: usize,
     /// `nettyMaxFrameSizeBytes`: the largest frame, its length word included. A larger one closes the connection.
     pub max_frame_bytes: usize,
-    /// Connections at the same time; one more is closed at once. Each holds some kilobytes.
+    /// Maximum number of open connections; further ones are closed immediately. Each connection uses a few kilobytes.
     pub max_connections: usize,
-    /// `maxAddsInProgressLimit`: when so many adds wait for their commit, no connection is read.
+    /// `maxAddsInProgressLimit`: while this many adds wait for their commit, no connection is read.
     pub max_adds_in_progress: Option<usize>,
-    /// `maxReadsInProgressLimit`: the same for reads, except for long polls.
+    /// `maxReadsInProgressLimit`: while this many reads (not counting long polls) are in progress, no connection is
+    /// read.
     pub max_reads_in_progress: Option<usize>,
-    /// `maxPendingAddRequestsPerThread`: adds in progress of one I/O thread; more are answered with "too many requests".
+    /// `maxPendingAddRequestsPerThread`: maximum adds in progress per I/O thread. Further adds get "too many requests".
     pub max_pending_adds_per_thread: Option<usize>,
-    /// `maxPendingReadRequestsPerThread`: reads that wait for one of the reading threads; more are answered with "too many requests".
+    /// `maxPendingReadRequestsPerThread`: maximum queued reads per read thread. Further reads get "too many requests".
     pub max_pending_reads_per_thread: Option<usize>,
-    /// `numReadWorkerThreads`: threads that wait for the disk, at least one.
+    /// `numReadWorkerThreads`: number of threads for disk reads, at least one.
     pub read_threads: usize,
-    /// `numHighPriorityWorkerThreads`: the same for fencing, recovery and other urgent reads, at least one.
+    /// `numHighPriorityWorkerThreads`: number of threads for fencing, recovery and other urgent disk reads, at least
+    /// one.
     pub urgent_read_threads: usize,
-    /// `maxBatchReadSize`: of the answer to a batch read, unless its first entry is larger.
+    /// `maxBatchReadSize`: maximum size of a batch read response, unless its first entry alone is larger.
     pub max_batch_read_bytes: usize,
-    /// What adds in progress and half-read frames of all connections may hold, and the largest frame on top; beyond, sockets are not
-    /// read. Less than [`bookie::BookieConfig::queue_bytes`], so that clients wait instead of being told "too many requests".
+    /// Memory limit for the adds in progress and half-read frames of all connections, which one frame may exceed. At
+    /// the limit, sockets are not read. It is less than [`bookie::BookieConfig::queue_bytes`], so that clients wait
+    /// instead of getting "too many requests".
     pub request_bytes: usize,
-    /// What read entries may hold until they are written to their sockets, for all connections; beyond, ordinary reads wait.
+    /// Memory limit, across all connections, for entries that were read but not yet written to their sockets. At the
+    /// limit, ordinary reads wait.
     pub answer_bytes: usize,
-    /// What adds in progress of one connection may hold; beyond, its socket is not read. A single entry may be larger.
+    /// Memory limit for the adds in progress of one connection. At the limit, its socket is not read. A single entry
+    /// may be larger.
     pub connection_bytes: usize,
-    /// A connection that holds memory others wait for is closed when it has not moved for so long: neither does the rest of its frame
-    /// come, nor are its answers taken.
+    /// A connection that holds memory which others wait for is closed after this long without progress, that is,
+    /// without sending the rest of its frame or reading its responses.
     pub stall: Duration,
-    /// How long a TLS handshake may take.
+    /// Timeout of a TLS handshake.
     pub handshake: Duration,
-    /// How long requests in progress may take when the server stops.
+    /// How long shutdown waits for requests in progress.
     pub drain: Duration,
-    /// `None`: START_TLS is refused.
+    /// TLS settings. With `None`, START_TLS is refused.
     pub tls: Option<TlsConfig>,
 }
 

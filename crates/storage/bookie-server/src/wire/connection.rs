@@ -1,7 +1,8 @@
-//! One connection: its socket and its loop.
+//! The event loop of one client connection.
 //!
-//! A turn takes what other threads left in the mailbox, serves the frames that are there, posts their adds together, and waits. Waiting
-//! polls everything at once, so that one wake-up costs at most one read and as many writes as the socket takes.
+//! Each iteration takes the results that other threads left in the mailbox, serves the buffered frames, submits their
+//! adds together, and waits. The wait polls all sources at once, so that one wake-up costs at most one read and as many
+//! writes as the socket accepts.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -27,25 +28,25 @@ use super::slots::Slots;
 use super::stats::{lower, raise};
 use super::stream::Stream;
 
-/// Requests of one connection that may be in progress; beyond, it is not read.
+/// Maximum requests in progress per connection. At the limit, the socket is not read.
 const MAX_REQUESTS: usize = 10_000;
 
-/// Reads of one connection that may wait for the disk, or be read; beyond, it is not read.
+/// Maximum reads per connection that are queued or running in the read pool. At the limit, the socket is not read.
 const MAX_JOBS: usize = 256;
 
-/// What those reads will probably bring; beyond, it is not read.
+/// Maximum estimated response bytes of a connection's reads in the read pool. At the limit, the socket is not read.
 const JOBS_MARK: usize = 4 << 20;
 
-/// What a read brings, before any has.
+/// The estimated size of a read response before the first one is known.
 const FIRST_GUESS: usize = 256 << 10;
 
-/// No request is served while so many bytes of answers wait for the socket.
+/// No request is served while this many response bytes wait to be written to the socket.
 const OUTPUT_MARK: usize = 1 << 20;
 
 /// How many slices one vectored write carries.
 const MAX_SLICES: usize = 64;
 
-/// How often it is looked whether a connection that holds memory moves.
+/// Interval between checks that a connection which holds memory makes progress.
 const LOOK: Duration = Duration::from_millis(250);
 
 /// Why a connection ends.
@@ -53,65 +54,66 @@ const LOOK: Duration = Duration::from_millis(250);
 pub(super) enum End {
     #[error("closed by the peer")]
     ByPeer,
-    #[error("lost")]
+    #[error("connection lost")]
     Lost(#[source] io::Error),
-    #[error("the peer does not speak the protocol")]
+    #[error("the peer sent a malformed BookKeeper frame")]
     Broken(#[from] WireError),
-    #[error("the peer sent something in clear after START_TLS")]
+    #[error("the peer sent plaintext after START_TLS")]
     ClearAfterStartTls,
-    #[error("the peer does not switch to TLS; onlySecureClientsAllowed=false lets everybody in without")]
+    #[error("the peer sent a request without TLS; set onlySecureClientsAllowed=false to allow plaintext clients")]
     Clear,
     #[error("TLS handshake failed")]
     Handshake(#[source] io::Error),
-    #[error("others wait for the memory it holds, and it neither sends nor reads")]
+    #[error("the peer neither sends nor reads, and holds memory that other connections wait for")]
     Stalled,
-    #[error("the server stops")]
+    #[error("the server is shutting down")]
     Stopping,
 }
 
 pub(super) struct Connection {
     pub(super) thread: Rc<Thread>,
     pub(super) shared: Arc<Shared>,
-    /// Never 0.
+    /// The connection's id, which is never 0.
     id: u64,
     pub(super) outbox: Arc<Outbox>,
-    /// The same.
+    /// The same object as `outbox`, as a trait object.
     pub(super) sink: Arc<dyn AddSink>,
     pub(super) stream: Stream,
     input: Input,
     cutter: FrameCutter,
     pub(super) output: Output,
     pub(super) pending: Slots<Pending>,
-    /// Requests for the storage, posted together at the end of the turn.
+    /// Requests for the storage, submitted together at the end of the loop iteration.
     pub(super) posts: Vec<bookie::Request>,
-    /// Ends of long polls.
+    /// The deadlines of the waiting long polls.
     pub(super) deadlines: BTreeSet<(Instant, Token)>,
     timer: Option<Pin<Box<Sleep>>>,
-    /// The beginning of this turn.
+    /// The start time of the current loop iteration.
     pub(super) now: Instant,
 
-    /// Of adds in progress.
+    /// Bytes held by adds in progress.
     pub(super) held_bytes: usize,
-    /// Of entries in `output` that are charged to the budget of answers.
+    /// Bytes of entries in `output` that are charged to the response budget.
     pub(super) answer_bytes: usize,
     pub(super) adds: usize,
-    /// In progress, without long polls.
+    /// Number of reads in progress, not counting long polls.
     pub(super) reads: usize,
-    /// Reads in the pool.
+    /// Number of reads in the read pool.
     pub(super) jobs: usize,
-    /// What a read of the pool brings, in bytes, or a little more: the largest lately.
+    /// Estimated size of a response from the read pool in bytes: a decaying maximum of recent responses.
     pub(super) typical_answer: usize,
-    /// What the budgets know of the four above, which change with each request: the difference is told once a turn.
+    /// The values of `held_bytes`, `answer_bytes`, `adds` and `reads` that the shared budgets know. They change with
+    /// every request, so the difference is reported only once per loop iteration.
     told: Told,
-    /// Acquired for the part of a large frame that is there.
+    /// Bytes charged for the received part of a large frame.
     reserved: usize,
 
     pub(super) is_starting_tls: bool,
     is_stopping: bool,
-    /// Serving has stopped with whole frames perhaps left.
+    /// Serving is paused, and complete frames may remain in the input.
     is_stalled: bool,
     is_blocked: bool,
-    /// The next look whether it moves, while it holds memory.
+    /// Timer for the next stall check, set while the connection holds memory.
     look: Option<Pin<Box<Sleep>>>,
     moved_bytes: u64,
     seen_moved_bytes: u64,
@@ -164,7 +166,7 @@ impl Connection {
         }
     }
 
-    /// Serves the connection to its end.
+    /// Serves the connection until it closes.
     pub(super) async fn run(mut self) {
         let end = self.serve().await;
         let counts = &self.thread.stats.counts;
@@ -174,7 +176,7 @@ impl Connection {
             End::Handshake(_) | End::Clear => raise(&counts.tls_failures, 1),
             End::ByPeer | End::Lost(_) | End::Stopping => {}
         }
-        // What was answered before still goes out, if the socket takes it at once.
+        // Responses that are already encoded are still sent if the socket accepts them immediately.
         poll_fn(|cx| {
             let _ = self.poll_write(cx);
             Poll::Ready(())
@@ -215,7 +217,8 @@ impl Connection {
         }
     }
 
-    /// Waits for the peer to hang up: closing with unread bytes would make the system throw away what has just been written.
+    /// Shuts down the write side and waits for the peer to close. Closing with unread input would make the kernel
+    /// discard the responses just written.
     async fn say_farewell(&mut self) -> io::Result<()> {
         self.stream.shutdown().await?;
         let mut unread = [0; 1024];
@@ -230,7 +233,7 @@ impl Connection {
             match news {
                 News::Ended { token, status } => self.on_ended(token, status),
                 News::Answer { token, response, charged_bytes } => {
-                    // They are told already.
+                    // The read pool has already charged these bytes to the budget.
                     self.answer_bytes += charged_bytes;
                     self.told.answer_bytes += charged_bytes;
                     self.on_answer(token, &response);
@@ -242,7 +245,7 @@ impl Connection {
         self.thread.news.replace(batch);
     }
 
-    /// Serves whole frames for as long as nothing asks to stop.
+    /// Serves complete frames until the input is empty or a limit is reached.
     fn serve_frames(&mut self) -> Result<(), End> {
         self.posts = self.thread.posts.take();
         let served = self.serve_whole_frames();
@@ -258,7 +261,7 @@ impl Connection {
         while self.may_serve() {
             let Some(frame) = self.cutter.cut(&mut self.input.bytes)? else { break };
             if self.reserved > 0 {
-                // It was for this frame. The add, if it is one, is charged by itself from now on.
+                // The reservation was for this frame. If the frame is an add, it is charged as an add from now on.
                 self.shared.requests.release_frame(self.id, std::mem::take(&mut self.reserved));
             }
             self.serve_frame(frame)?;
@@ -267,7 +270,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether what is in memory already may be served.
+    /// Whether the limits allow serving frames that are already buffered.
     fn may_serve(&self) -> bool {
         let Shared { config, adds, reads, .. } = &*self.shared;
         !self.is_starting_tls
@@ -281,13 +284,13 @@ impl Connection {
             && reads.has_room_beside(self.reads.saturating_sub(self.told.reads))
     }
 
-    /// Tells the budgets what has come and gone.
+    /// Updates the shared budgets and counters with the changes since the last call.
     fn balance(&mut self) {
         let Shared { requests, answers, adds, reads, .. } = &*self.shared;
         let counts = &self.thread.stats.counts;
         let Told { held_bytes, answer_bytes, adds: told_adds, reads: told_reads } = &mut self.told;
         if self.adds != *told_adds {
-            // Modulo 2^64: the sum over all threads is what means something.
+            // Wrapping arithmetic: only the sum over all threads is meaningful.
             raise(&counts.adds_in_progress, (self.adds as u64).wrapping_sub(*told_adds as u64));
             self.thread.adds.set(self.thread.adds.get() + self.adds - *told_adds);
         }
@@ -306,12 +309,12 @@ impl Connection {
         }
     }
 
-    /// Adds in progress on this thread, those of this turn included.
+    /// Number of adds in progress on this thread, including those of the current loop iteration.
     pub(super) fn adds_of_thread(&self) -> usize {
         (self.thread.adds.get() + self.adds).saturating_sub(self.told.adds)
     }
 
-    /// Answers what was read so far in clear, and makes the socket a TLS connection.
+    /// Sends the pending responses in plaintext, then performs the TLS handshake.
     async fn start_tls(&mut self) -> Result<(), End> {
         let handshake = self.shared.config.handshake;
         let written = poll_fn(|cx| match self.poll_write(cx) {
@@ -320,7 +323,7 @@ impl Connection {
             Err(end) => Poll::Ready(Err(end)),
         });
         timeout(handshake, written).await.map_err(|late| End::Handshake(late.into()))??;
-        // Whoever can put bytes into the clear part of a connection must not have them taken for the peer's.
+        // Bytes injected into the plaintext phase must not be treated as coming from the authenticated peer.
         if !self.input.bytes.is_empty() {
             return Err(End::ClearAfterStartTls);
         }
@@ -392,7 +395,7 @@ impl Connection {
         }
     }
 
-    /// Ready when there is memory for what the next read may bring.
+    /// Ready when memory is available for the next socket read.
     fn poll_memory(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, End> {
         let frame = self.cutter.front_len(&self.input.bytes)?.unwrap_or(0);
         let requests = &self.shared.requests;
@@ -417,7 +420,7 @@ impl Connection {
         }
     }
 
-    /// Ready when a long poll has waited long enough.
+    /// Ready when the earliest long poll times out.
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some((deadline, _)) = self.deadlines.first() else {
             self.timer = None;
@@ -432,7 +435,8 @@ impl Connection {
         Poll::Ready(())
     }
 
-    /// Looks now and then whether a connection that holds memory moves. Ready when it has to go.
+    /// Periodically checks that a connection which holds memory makes progress. Ready when the connection must be
+    /// closed.
     fn poll_look(&mut self, cx: &mut Context<'_>) -> Poll<End> {
         if self.output.is_empty() && self.reserved == 0 {
             self.look = None;
@@ -453,7 +457,7 @@ impl Connection {
             }
             self.output.unpin();
             let Shared { requests, answers, config, .. } = &*self.shared;
-            // A peer whose next bytes are there waits for us, and not we for it.
+            // If the peer's next bytes have arrived, the peer is waiting for the server and is not stalled.
             let waits_for_memory = self.is_blocked && self.stream.has_unread(cx);
             let is_in_the_way = (self.reserved > 0 && requests.is_contended() && !waits_for_memory)
                 || (self.answer_bytes > 0 && answers.is_contended())
@@ -466,7 +470,7 @@ impl Connection {
 
     // ---- writing
 
-    /// Writes what the socket takes.
+    /// Writes as much output as the socket accepts.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
         let counts = &self.thread.stats.counts;
         let had_output = !self.output.is_empty();
@@ -490,7 +494,7 @@ impl Connection {
             self.answer_bytes = 0;
             self.output.release_memory();
         }
-        // TLS keeps bytes of its own.
+        // TLS buffers data internally, so it needs a flush.
         if self.stream.is_tls()
             && let Poll::Ready(Err(error)) = Pin::new(&mut self.stream).poll_flush(cx)
         {

@@ -1,17 +1,18 @@
-//! The bytes a connection has read and not yet understood, in blocks that grow with its traffic.
+//! The receive buffer of a connection, allocated in blocks that grow with its traffic.
 
 use bytes::BytesMut;
 
-/// A quiet connection reads into a block this large, and holds none while nothing arrives.
+/// Block size of a quiet connection, which holds no block at all while idle.
 const SMALL_BLOCK: usize = 16 << 10;
 
-/// A busy one's block.
+/// Block size of a busy connection.
 const LARGE_BLOCK: usize = 256 << 10;
 
-/// A frame up to this size is read without asking for memory first.
+/// A frame up to this size is read without reserving memory first.
 pub(super) const SMALL_FRAME: usize = 64 << 10;
 
-/// Entries are slices of the block they came in: it is free when the last of them is written to the log.
+/// Received bytes that are not decoded yet. Entries are slices of the block that they arrived in, so a block is freed
+/// when its last entry is written to the log.
 #[derive(Debug)]
 pub(super) struct Input {
     pub(super) bytes: BytesMut,
@@ -23,20 +24,22 @@ impl Input {
         Input { bytes: BytesMut::new(), block: SMALL_BLOCK }
     }
 
-    /// What the front frame, of `frame` bytes, will hold after the next read, if it is a large one: memory has to be asked for.
+    /// If the first frame (`frame` bytes long) is large, returns how many of its bytes will be buffered after the next
+    /// read. The caller must reserve that much memory.
     pub(super) fn large_frame_bytes(&self, frame: usize) -> Option<usize> {
         let held = self.bytes.len();
         let is_large = frame > SMALL_FRAME && held > SMALL_FRAME / 4;
         is_large.then(|| frame.min(held + self.next_step(frame)))
     }
 
-    /// What is still missing of a frame is read in steps that double: memory follows what really came.
+    /// Returns the size of the next read. The steps grow geometrically, so that memory use follows the bytes actually
+    /// received.
     fn next_step(&self, frame: usize) -> usize {
         let held = self.bytes.len();
         frame.saturating_sub(held).min(2 * held)
     }
 
-    /// Makes room for the next read. `frame`: length of the front frame, 0 if that is not known.
+    /// Reserves space for the next read. `frame` is the length of the first frame, or 0 if it is unknown.
     pub(super) fn prepare(&mut self, frame: usize) {
         let missing = self.next_step(frame);
         let spare = self.bytes.capacity() - self.bytes.len();
@@ -45,7 +48,7 @@ impl Input {
         }
     }
 
-    /// To be told how much a read brought, and how much it could have brought.
+    /// Adapts the block size after a read of `read` bytes into `spare` bytes of free space.
     pub(super) fn on_read(&mut self, read: usize, room: usize) {
         if read == room && room >= SMALL_BLOCK / 4 {
             self.block = (2 * self.block).min(LARGE_BLOCK);
@@ -54,7 +57,7 @@ impl Input {
         }
     }
 
-    /// Before waiting: a connection that has been read dry holds no block while nothing arrives.
+    /// Called before waiting for input: a quiet connection with an empty buffer releases its block.
     pub(super) fn before_wait(&mut self) {
         if self.bytes.is_empty() && self.block == SMALL_BLOCK {
             self.bytes = BytesMut::new();

@@ -1,16 +1,22 @@
-//! The wire server: the BookKeeper protocol, both versions on one port, in front of a [`bookie::Storage`].
+//! The wire server: serves both versions of the BookKeeper protocol on one port, in front of a [`bookie::Storage`].
 //!
-//! [`Server::start`] is the door. What is where: `server` (threads, accepting, stopping), `connection` (one socket's loop), `serve` (what
-//! is done about each request), `reads` (answers to reads, and the threads that may wait for the disk), `outbox` (how other threads
-//! answer), `watch` (long polls), `budget` (memory and limits), `input` (receive buffers), `stats`, `tls`, `status` (errors to codes).
+//! [`Server::start`] is the entry point. The modules are `server` (threads, accepting, shutdown), `connection` (the
+//! loop of one socket), `serve` (request handling), `reads` (read responses and the thread pool for disk reads),
+//! `outbox` (results from other threads), `watch` (long polls), `budget` (memory and concurrency limits), `input`
+//! (receive buffers), `stats`, `tls` and `status` (errors to status codes).
 //!
-//! A connection stays on one of [`WireConfig::io_threads`] single-threaded runtimes. All adds of one `read` are posted with one wake-up
-//! of the log thread, which answers a whole commit with one call and at most one wake-up per connection; those answers leave in one
-//! write. An entry is a slice of the receive buffer until it is copied into the block of its commit.
+//! A connection stays on one of [`WireConfig::io_threads`] single-threaded runtimes. All adds from one socket read are
+//! submitted with one wake-up of the log thread. That thread completes a whole commit with one call and at most one
+//! wake-up per connection, and the responses are sent in one write. An entry remains a slice of the receive buffer
+//! until it is copied into the block of its commit.
 //!
-//! **Invariant:** a fence is answered only when it is durable, also when there is no entry to answer with. **Invariant:** nothing a client
-//! does, or leaves undone, makes memory grow beyond [`WireConfig::request_bytes`] and [`WireConfig::answer_bytes`] and some kilobytes a
-//! connection: whoever would bring more is not read. Tests: `tests/wire/`.
+//! **Invariant:** a fence is answered only when it is durable, even if there is no entry to return.
+//!
+//! **Invariant:** no client behaviour can make memory grow beyond [`WireConfig::request_bytes`],
+//! [`WireConfig::answer_bytes`] and a few kilobytes per connection. The server stops reading from sockets that would
+//! exceed this.
+//!
+//! The integration tests are in the crate's `tests/` directory.
 
 mod budget;
 mod config;

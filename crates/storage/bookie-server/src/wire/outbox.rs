@@ -1,4 +1,4 @@
-//! Where other threads leave what a connection waits for.
+//! The mailbox through which other threads deliver results to a connection.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -11,24 +11,25 @@ use super::budget::Budget;
 use super::status::status_of;
 use super::watch::LacWatches;
 
-/// Which request of a connection; never used twice.
+/// Identifies a request within its connection. Tokens are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct Token(pub(super) u64);
 
-/// News for a connection.
+/// A message from another thread to a connection.
 #[derive(Debug)]
 pub(super) enum News {
-    /// An add, a fence, an explicit LAC or a force has ended.
+    /// An add, fence, explicit LAC write or force has finished.
     Ended { token: Token, status: Status },
-    /// A read has an answer, which is charged to the budget of answers with so many bytes.
+    /// A read has a response, for which `charged_bytes` are charged to the response budget.
     Answer { token: Token, response: Box<Response>, charged_bytes: usize },
     /// A long poll need not wait any longer.
     LacMoved { token: Token },
-    /// Take no more requests; leave when the last one is answered.
+    /// Accept no more requests, and close after the last one is answered.
     Stopping,
 }
 
-/// A connection's mailbox. Bounded by what the connection has asked for: one item for each request, two for a long poll.
+/// A connection's mailbox. It is bounded by the connection's requests: one item for each request, and two for a long
+/// poll.
 #[derive(Debug)]
 pub(super) struct Outbox {
     inner: Mutex<Inner>,
@@ -48,13 +49,13 @@ impl Outbox {
         Outbox { inner: Mutex::default(), watches, answers }
     }
 
-    /// Swaps what is there for the empty `batch`.
+    /// Swaps the queued events with the empty `batch`.
     pub(super) fn take(&self, batch: &mut Vec<News>) {
         debug_assert!(batch.is_empty());
         std::mem::swap(&mut self.inner.lock().news, batch);
     }
 
-    /// Ready when there is something to take.
+    /// Ready when an event is queued.
     pub(super) fn poll_news(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut inner = self.inner.lock();
         if !inner.news.is_empty() {
@@ -72,7 +73,7 @@ impl Outbox {
         self.push([News::Ended { token, status }]);
     }
 
-    /// `charged_bytes` are charged already; they are released if nobody takes the answer.
+    /// Delivers a read response. `charged_bytes` are already charged, and are released if the connection has closed.
     pub(super) fn answered(&self, token: Token, response: Box<Response>, charged_bytes: usize) {
         self.push([News::Answer { token, response, charged_bytes }]);
     }
@@ -85,7 +86,7 @@ impl Outbox {
         self.push([News::Stopping]);
     }
 
-    /// The connection is gone; whatever comes from now on is dropped.
+    /// Marks the connection as closed. Queued and future events are dropped.
     pub(super) fn close(&self) {
         let news = {
             let mut inner = self.inner.lock();
@@ -119,7 +120,8 @@ impl Outbox {
 }
 
 impl AddSink for Outbox {
-    /// One lock and one wake-up for all adds of a commit. The entries are let go here: only their LACs matter.
+    /// Delivers all adds of a commit with one lock and one wake-up. The entries are dropped here, after their LACs have
+    /// been passed to long polls.
     fn added(&self, done: Vec<AddDone>) {
         if !self.watches.is_empty() {
             for AddDone { ledger, result, .. } in &done {

@@ -1,4 +1,4 @@
-//! Reads: what each is answered with, and the threads for those that may wait for the disk.
+//! Builds the responses to reads, and runs the thread pool for reads that need the disk.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,23 +17,23 @@ use super::outbox::{Outbox, Token};
 use super::space::DiskSpace;
 use super::status::status_of;
 
-/// Bytes of the answer to a batch read before its first entry, without the length word: header, status, ledger, first, request id,
-/// and four more that the original counts.
+/// Bytes of a batch read response before its first entry, without the length word: header, status, ledger, first entry
+/// id, request id, and four more bytes that BookKeeper counts.
 const BATCH_OVERHEAD: usize = 36;
 
-/// Bytes of each entry's length in that answer.
+/// Size of the length prefix of each entry in a batch read response.
 const LENGTH_LEN: usize = 4;
 
-/// Something to be read.
+/// A read operation on the storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Read {
-    /// Entry -1 is the one with the highest id.
+    /// One entry. Entry id -1 means the entry with the highest id.
     Entry {
         ledger: LedgerId,
         entry: EntryId,
         with: Along,
     },
-    /// The entry after `previous`, if it is confirmed and here.
+    /// The entry after `previous`, if it is confirmed and this bookie holds it.
     AfterLac {
         ledger: LedgerId,
         previous: EntryId,
@@ -57,7 +57,7 @@ pub(super) enum Read {
     Info(InfoRequest),
 }
 
-/// What goes with an entry.
+/// What the response includes in addition to the entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Along {
     Nothing,
@@ -65,14 +65,14 @@ pub(super) enum Along {
 }
 
 impl Read {
-    /// `limit`: what a bookie answers with at most, in bytes.
+    /// `limit` is the bookie's maximum response size in bytes.
     pub(super) fn batch(request: &BatchReadRequest, limit: usize) -> Read {
         let BatchReadRequest { ledger, first, request_id, max_count, max_bytes, .. } = *request;
         let max_bytes = usize::try_from(max_bytes).unwrap_or(0).min(limit);
         Read::Batch { ledger, first, request_id, max_count, max_bytes }
     }
 
-    /// The answer, if memory has it or it is an error that needs no disk.
+    /// Returns the response if it needs no disk access: the data is in memory, or the result is an error.
     pub(super) fn answer_at_hand(&self, storage: &Storage) -> Option<Response> {
         match self {
             Read::Entry { .. } | Read::AfterLac { .. } | Read::Lac { .. } => {
@@ -82,7 +82,7 @@ impl Read {
         }
     }
 
-    /// The answer. May block while it reads from a disk.
+    /// Returns the response. May block on a disk read.
     pub(super) fn answer(&self, storage: &Storage, space: &dyn DiskSpace) -> Response {
         match self {
             Read::Batch { ledger, first, request_id, max_count, max_bytes } => {
@@ -105,7 +105,7 @@ impl Read {
         }
     }
 
-    /// The answer that says nothing but `status`.
+    /// Builds an error response that carries only `status`.
     pub(super) fn refusal(&self, status: Status) -> Response {
         match self {
             Read::Entry { ledger, entry, .. } => read_response(status, *ledger, *entry, None, None, None),
@@ -123,13 +123,13 @@ impl Read {
         }
     }
 
-    /// `None` where `read` does not know.
+    /// Builds the response using `read`. Returns `None` if `read` does.
     fn answer_from(&self, storage: &Storage, read: ReadEntry<'_>) -> Option<Response> {
         match *self {
             Read::Entry { ledger, entry, with } => {
                 let found = if entry.is_none() { read_last(storage, ledger, read)? } else { read(ledger, entry)? };
                 let (mut max_lac, mut updated) = (None, None);
-                // As in the original, only an answer with an entry says more than an error.
+                // As in BookKeeper, the LAC is included only if the entry was found.
                 if let (Ok(_), Along::Lac { updated_ms }) = (&found, with) {
                     max_lac = storage.read_lac(ledger).ok().map(|lac| lac.last_add_confirmed);
                     updated = updated_ms;
@@ -160,7 +160,7 @@ impl Read {
             Read::Lac { ledger } => {
                 let explicit = match storage.read_lac(ledger) {
                     Ok(lac) => lac.explicit,
-                    // As in the original: whether the ledger is known is not what was asked.
+                    // As in BookKeeper, an unknown ledger is reported as "no entry" here.
                     Err(BookieError::NoLedger { .. }) => {
                         let status = Status::NoEntry;
                         return Some(Response::ReadLac { status, ledger, explicit: None, last_entry: None });
@@ -179,12 +179,12 @@ impl Read {
     }
 }
 
-/// Reads one entry; `None`: not without the disk.
+/// Reads one entry, or returns `None` if that would need the disk.
 type ReadEntry<'a> = &'a dyn Fn(LedgerId, EntryId) -> Option<Result<Bytes, BookieError>>;
 
 fn read_last(storage: &Storage, ledger: LedgerId, read: ReadEntry<'_>) -> Option<Result<Bytes, BookieError>> {
     match storage.last_entry(ledger) {
-        // Asking for the first entry tells a proof of absence from a doubt.
+        // For an empty ledger, reading entry 0 distinguishes a proof of absence from a possible loss.
         Ok(last) => read(ledger, last.max(EntryId(0))),
         Err(error) => Some(Err(error)),
     }
@@ -205,7 +205,7 @@ fn read_batch(
         bytes += LENGTH_LEN + entry.len();
         bytes <= room
     });
-    // Without the first one a reader would never get on.
+    // The first entry is always returned, or the reader could never make progress.
     let count = fits.count().max(1);
     entries.truncate(count);
     Ok(entries)
@@ -222,7 +222,7 @@ fn answer_info(request: InfoRequest, space: &dyn DiskSpace) -> Response {
             Response::BookieInfo { status: Status::Ok, info }
         }
         Err(error) => {
-            tracing::warn!(%error, "cannot ask for the space on the disks");
+            tracing::warn!(%error, "cannot read the total and free disk space");
             Response::BookieInfo { status: Status::Io, info: BookieInfo::default() }
         }
     }
@@ -246,7 +246,7 @@ fn read_response(
     Response::Read { status, ledger, entry, body, max_lac, lac_updated_ms }
 }
 
-/// Bytes of entries in an answer.
+/// Returns the total size of the entries in a response.
 pub(super) fn entry_bytes(response: &Response) -> usize {
     match response {
         Response::Read { body: Some(body), .. } => body.len(),
@@ -259,22 +259,23 @@ pub(super) fn entry_bytes(response: &Response) -> usize {
     }
 }
 
-/// A read that goes to the pool.
+/// A read that is submitted to the read pool.
 pub(super) struct Job {
     pub(super) read: Read,
     pub(super) token: Token,
     pub(super) outbox: Arc<Outbox>,
 }
 
-/// Which threads read it.
+/// Selects the lane of the read pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Urgency {
     Ordinary,
-    /// Fencing, recovery, and what a client says is urgent: neither waits behind readers of a backlog nor for readers that do not read.
+    /// Fencing, recovery, and reads that the client marks as high priority. These wait neither for backlog readers nor
+    /// for clients that do not read their responses.
     Urgent,
 }
 
-/// Threads that wait for the disk, in two lanes. Where a backlog should be read more slowly than the disk can, the place to pace it is
+/// The threads for disk reads, in an ordinary and an urgent lane. A rate limit for backlog reads would belong in
 /// [`Lane::run`], before the read.
 pub(super) struct ReadPool {
     ordinary: Arc<Lane>,
@@ -298,7 +299,7 @@ pub(super) struct Source {
 }
 
 impl ReadPool {
-    /// `limit`: reads that may wait for each thread of a lane; `None`: any number.
+    /// `limit` is the maximum number of queued reads per thread of a lane; `None` means unlimited.
     pub(super) fn start(
         source: &Arc<Source>,
         ordinary_threads: usize,
@@ -327,7 +328,7 @@ impl ReadPool {
         Ok(ReadPool { ordinary, urgent, threads: Mutex::new(threads) })
     }
 
-    /// Gives the job back when too many wait.
+    /// Queues a job, or returns it if the lane is full or closed.
     pub(super) fn submit(&self, job: Job, urgency: Urgency) -> Result<(), Job> {
         let lane = match urgency {
             Urgency::Ordinary => &self.ordinary,
@@ -342,7 +343,7 @@ impl ReadPool {
         Ok(())
     }
 
-    /// Reads that wait for a thread.
+    /// Number of reads that wait for a thread.
     pub(super) fn queued(&self) -> usize {
         self.ordinary.queue.lock().len() + self.urgent.queue.lock().len()
     }

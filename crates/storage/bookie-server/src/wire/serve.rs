@@ -1,4 +1,4 @@
-//! What is done about each request, and about the end of what was begun.
+//! Request handling: starts the work for each request, and sends the response when the work completes.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,16 +16,17 @@ use super::outbox::Token;
 use super::reads::{Along, Job, Read, Urgency, entry_bytes};
 use super::stats::{Op, lower, raise};
 
-/// Long polls that one connection may have waiting.
+/// Maximum number of waiting long polls per connection.
 const MAX_LONG_POLLS: usize = 1024;
 
-/// What an add in progress holds beside its entry, in bytes; rather more, so that the queue of the log is never full of small ones.
+/// Memory that an add in progress uses in addition to its entry, in bytes. It is overestimated so that small adds never
+/// fill the log's queue.
 const ADD_OVERHEAD: usize = 512;
 
-/// Nobody waits longer for a LAC.
+/// Upper limit of a long poll's timeout.
 const LONGEST_POLL_MS: i64 = 24 * 3600 * 1000;
 
-/// A request that waits for its end.
+/// A request in progress.
 pub(super) struct Pending {
     envelope: Envelope,
     started: Instant,
@@ -50,7 +51,7 @@ enum What {
     Force {
         ledger: LedgerId,
     },
-    /// In the pool.
+    /// A read in the read pool.
     Read {
         op: Op,
     },
@@ -62,7 +63,7 @@ enum What {
     },
 }
 
-/// How a request came, as far as its answer depends on it.
+/// The properties of a request that its response depends on.
 #[derive(Clone, Copy)]
 struct Asked {
     envelope: Envelope,
@@ -189,7 +190,8 @@ impl Connection {
         self.posts.push(bookie::Request::WriteLac { ledger, key, blob: body, done });
     }
 
-    /// Reads when the fence is durable, whatever there is to read: who is told that an entry is absent closes the ledger before it.
+    /// Fences the ledger and reads only once the fence is durable, even if there is nothing to read: a client that
+    /// learns that an entry is absent closes the ledger before that entry.
     fn start_fence(&mut self, asked: Asked, ledger: LedgerId, fence: Fence, then: Read) {
         let Some(key) = fence.key else {
             return self.respond(asked, &then.refusal(Status::Unauthorized));
@@ -210,9 +212,9 @@ impl Connection {
         self.posts.push(bookie::Request::Fence { ledger, key, done });
     }
 
-    /// Answers from memory, or lets the pool read.
+    /// Answers from memory if possible, and otherwise submits the read to the read pool.
     fn start_read(&mut self, asked: Asked, read: Read) {
-        // Where memory is short, the pool waits for it.
+        // If the response budget is exhausted, the read goes to the pool, which waits for capacity.
         if self.shared.answers.has_room_for(asked.urgency)
             && let Some(response) = read.answer_at_hand(&self.shared.storage)
         {
@@ -236,7 +238,7 @@ impl Connection {
 
     fn start_long_poll(&mut self, asked: Asked, ledger: LedgerId, entry: EntryId, poll: LongPoll) {
         let refusal = Read::Entry { ledger, entry, with: Along::Nothing };
-        // What is piggybacked is the entry behind the LAC, so no other can be asked for.
+        // The piggybacked entry is always the one after the previous LAC, so the request cannot name another.
         if poll.piggyback && entry != EntryId::NONE {
             return self.respond(asked, &refusal.refusal(Status::BadRequest));
         }
@@ -251,7 +253,7 @@ impl Connection {
         let deadline = self.now + timeout;
         let token = self.begin(asked, What::LongPoll { ledger, entry, poll, deadline });
         self.shared.watches.watch(ledger, poll.previous_lac, &self.outbox, token);
-        // Only now: what moves from here on is heard.
+        // The LAC is checked only after the watch is set, so that no change is missed.
         let has_moved = match self.shared.storage.read_lac(ledger) {
             Ok(found) => found.last_add_confirmed > poll.previous_lac,
             Err(_) => true,
@@ -265,7 +267,7 @@ impl Connection {
         raise(&self.thread.stats.counts.long_polls_waiting, 1);
     }
 
-    // ---- ends
+    // ---- completions
 
     pub(super) fn on_ended(&mut self, token: Token, status: Status) {
         let Some(Pending { envelope, started, what }) = self.pending.remove(token) else { return };
@@ -290,7 +292,7 @@ impl Connection {
                 if status.is_ok() {
                     self.start_read(asked(op), then);
                 } else {
-                    // A fence that may not be durable is none.
+                    // A fence that may not be durable counts as failed.
                     let status = if status == Status::ReadOnly { Status::Io } else { status };
                     self.respond(asked(op), &then.refusal(status));
                 }
@@ -298,7 +300,7 @@ impl Connection {
             What::WriteLac { ledger } => self.respond(asked(Op::WriteLac), &Response::WriteLac { status, ledger }),
             What::Force { ledger } => self.respond(asked(Op::ForceLedger), &Response::ForceLedger { status, ledger }),
             What::Read { .. } | What::LongPoll { .. } => {
-                tracing::error!("a read ended like a write: it stays unanswered");
+                tracing::error!("internal error: a read received the completion of a write and gets no response");
             }
         }
     }
@@ -316,7 +318,7 @@ impl Connection {
         self.end_long_poll(token, i64::try_from(since_1970.as_millis()).ok());
     }
 
-    /// Ends the long polls whose time is over.
+    /// Ends the long polls that have timed out.
     pub(super) fn expire_long_polls(&mut self) {
         while self.deadlines.first().is_some_and(|(deadline, _)| *deadline <= self.now) {
             let Some((_, token)) = self.deadlines.pop_first() else { break };
@@ -328,7 +330,7 @@ impl Connection {
     }
 
     fn end_long_poll(&mut self, token: Token, updated_ms: Option<i64>) {
-        // It may have ended before: by its time, while the news of the LAC was on its way.
+        // The poll may already have timed out while the LAC notification was in the mailbox.
         if !matches!(self.pending.get(token), Some(Pending { what: What::LongPoll { .. }, .. })) {
             return;
         }
@@ -342,7 +344,7 @@ impl Connection {
         }
     }
 
-    /// The connection is gone, and nobody waits for a LAC any more.
+    /// Removes the watches of all long polls when the connection closes.
     pub(super) fn forget_long_polls(&mut self) {
         for (token, pending) in self.pending.drain() {
             if let What::LongPoll { ledger, .. } = pending.what {
@@ -361,12 +363,12 @@ impl Connection {
         stats.record(asked.op, response.status().is_ok(), self.now - asked.started);
         raise(&stats.counts.read_bytes, entry_bytes(response) as u64);
         if let Err(error) = encode_response(asked.envelope, response, &mut self.output) {
-            tracing::error!(%error, "a request stays unanswered");
+            tracing::error!(%error, "cannot encode a response, so the request stays unanswered");
         }
     }
 }
 
-/// What a long poll is answered with.
+/// Returns the read that answers a long poll.
 fn read_after(ledger: LedgerId, entry: EntryId, poll: &LongPoll, updated_ms: Option<i64>) -> Read {
     if poll.piggyback {
         Read::AfterLac { ledger, previous: poll.previous_lac, updated_ms }
@@ -393,7 +395,7 @@ fn op_of(request: &Request) -> Op {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
 fn now_since_1970() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

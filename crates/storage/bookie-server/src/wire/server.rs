@@ -1,3 +1,5 @@
+//! Starts and stops the wire server: its listener, its I/O threads and their shared state.
+
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
@@ -24,15 +26,15 @@ use super::stats::{ThreadStats, WireStats, lower, raise};
 use super::watch::LacWatches;
 use super::{TlsConfig, TlsError, WireConfig};
 
-/// After a failed `accept` (too many open files), so that it is not tried in a busy loop.
+/// Delay after a failed `accept` (such as too many open files), which avoids a busy loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How many connections the kernel may keep for us to accept.
+/// The listen backlog: how many connections the kernel queues until they are accepted.
 const BACKLOG: u32 = 1024;
 
-/// The port of a bookie: both versions of the protocol, with and without TLS, in front of a storage.
+/// The BookKeeper listener of a bookie: serves both protocol versions, with or without TLS, in front of a storage.
 ///
-/// Runs on threads of its own until [`Server::shutdown`]; dropping it does the same.
+/// It runs on its own threads until [`Server::shutdown`] is called or the value is dropped.
 pub struct Server {
     local_addr: SocketAddr,
     shared: Arc<Shared>,
@@ -76,16 +78,17 @@ pub(super) struct Thread {
     pub(super) stats: Arc<ThreadStats>,
     /// Adds in progress.
     pub(super) adds: Cell<usize>,
-    /// Memory that connections use in turn.
+    /// Scratch buffers that the connections of this thread reuse.
     pub(super) news: RefCell<Vec<News>>,
     pub(super) posts: RefCell<Vec<bookie::Request>>,
     outboxes: RefCell<FxHashMap<u64, Arc<Outbox>>>,
 }
 
 impl Server {
-    /// Listens and serves. `space` tells GET_BOOKIE_INFO about the disks; see [`super::Folders`].
+    /// Binds the port and starts serving. `space` supplies the disk figures for GET_BOOKIE_INFO; see
+    /// [`super::Folders`].
     ///
-    /// On return the port answers.
+    /// On return the port accepts connections.
     /// # Errors
     /// See [`StartError`]; nothing is left running.
     pub fn start(
@@ -114,7 +117,7 @@ impl Server {
             reads: Budget::new(config.max_reads_in_progress),
             tls,
             connections: AtomicUsize::new(0),
-            // 0 is nobody's.
+            // Id 0 is reserved for "no connection".
             next_id: AtomicU64::new(1),
             config,
         });
@@ -123,7 +126,7 @@ impl Server {
         let mut doors = Vec::new();
         let mut inboxes = Vec::new();
         for _ in 0..shared.config.io_threads.max(1) {
-            // Bounded by the limit of connections.
+            // The connection limit bounds this channel.
             let (door, inbox) = mpsc::unbounded_channel();
             doors.push(door);
             inboxes.push(inbox);
@@ -139,29 +142,30 @@ impl Server {
             match is_ready.blocking_recv() {
                 Ok(Ok(())) => {}
                 Ok(Err(source)) => return Err(StartError::Thread { source }),
-                Err(_) => return Err(StartError::Thread { source: io::Error::other("it stopped at once") }),
+                Err(_) => return Err(StartError::Thread { source: io::Error::other("the thread exited during startup") }),
             }
         }
         Ok(server)
     }
 
-    /// Where it listens.
+    /// The address that the server listens on.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// Reads that wait for a thread of the pool.
+    /// Number of reads that wait for a thread of the read pool.
     pub fn queued_reads(&self) -> usize {
         self.shared.pool.queued()
     }
 
-    /// Bytes of adds in progress and half-read frames, and bytes of read entries that are not written yet.
+    /// Returns the bytes of adds in progress and half-read frames, and the bytes of read entries not yet written to
+    /// their sockets.
     pub fn held_bytes(&self) -> (usize, usize) {
         (self.shared.requests.used(), self.shared.answers.used())
     }
 
-    /// Takes no more connections and requests, answers those in progress (long polls at once), and closes. Blocks, for at most
-    /// [`WireConfig::drain`] and what the disk needs for reads. The storage goes on.
+    /// Stops accepting connections and requests, answers those in progress (long polls immediately), and closes. Blocks
+    /// for at most [`WireConfig::drain`] plus the time for outstanding disk reads. The storage keeps running.
     pub fn shutdown(mut self) {
         self.stop();
     }
@@ -191,7 +195,7 @@ impl std::fmt::Debug for Server {
 
 fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
-    // A restarted bookie gets its port although connections of the former one linger.
+    // This lets a restarted bookie bind its port while connections of the previous process linger.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG as i32)?;
@@ -201,7 +205,7 @@ fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 
 type Door = mpsc::UnboundedSender<std::net::TcpStream>;
 
-/// One thread: connections that it is given; the first one also accepts.
+/// Runs one I/O thread, which serves the connections sent to `inbox`. The first thread also accepts connections.
 fn run_thread(
     shared: Arc<Shared>,
     stats: Arc<ThreadStats>,
@@ -242,10 +246,11 @@ fn run_thread(
         }
         loop {
             tokio::select! {
-                // The order does not matter: a connection that comes while the server stops finds that out by itself.
+                // The branch order does not matter: a connection that arrives during shutdown is stopped like the
+                // others.
                 _ = stopped.wait_for(|stopped| *stopped) => break,
                 Some(socket) = inbox.recv() => thread.open(socket, &mut tasks),
-                // Connections that have ended are not kept.
+                // Reap finished connection tasks.
                 Some(ended) = tasks.join_next() => {
                     if let Err(error) = ended {
                         tracing::error!(%error, "a connection panicked");
@@ -255,11 +260,11 @@ fn run_thread(
         }
         let outboxes: Vec<Arc<Outbox>> = thread.outboxes.borrow().values().cloned().collect();
         outboxes.iter().for_each(|outbox| outbox.stop());
-        // Those of other threads as well: it happens once for each of them, and does no harm.
+        // This also wakes the long polls of other threads. Every thread does it once, which is harmless.
         shared.watches.wake_everybody();
         let drained = timeout(shared.config.drain, async { while tasks.join_next().await.is_some() {} }).await;
         if drained.is_err() {
-            tracing::warn!(connections = tasks.len(), "connections were cut off with requests in progress");
+            tracing::warn!(connections = tasks.len(), "shutdown timeout reached; closing connections with requests in progress");
             tasks.shutdown().await;
         }
     });
@@ -297,7 +302,7 @@ async fn accept(
     }
 }
 
-/// Answers leave at once, and a peer that is gone is noticed some day.
+/// Sets TCP_NODELAY so that responses are sent immediately, and keepalive so that a dead peer is eventually detected.
 fn prepared(socket: TcpStream) -> io::Result<std::net::TcpStream> {
     socket.set_nodelay(true)?;
     socket2::SockRef::from(&socket).set_keepalive(true)?;
@@ -322,7 +327,7 @@ impl Thread {
         tasks.spawn_local(Connection::new(self.clone(), socket, id, outbox).run());
     }
 
-    /// A connection has gone.
+    /// Records that a connection has closed.
     pub(super) fn closed(&self, id: u64) {
         self.outboxes.borrow_mut().remove(&id);
         lower(&self.stats.counts.connections, 1);

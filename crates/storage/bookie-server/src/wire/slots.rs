@@ -1,6 +1,8 @@
+//! A slab of the requests in progress on one connection.
+
 use super::outbox::Token;
 
-/// Requests that wait for their end, found by tokens that are never used twice.
+/// Requests in progress, addressed by tokens that are never reused.
 #[derive(Debug)]
 pub(super) struct Slots<T> {
     slots: Vec<Option<(Token, T)>>,
@@ -21,7 +23,8 @@ impl<T> Slots<T> {
         self.len() == 0
     }
 
-    /// The token has the place in its low half, and in its high half what tells it from others that had the place.
+    /// Stores a value. The token's low half is the slot index; its high half is a sequence number that distinguishes it
+    /// from earlier users of the slot.
     pub(super) fn insert(&mut self, value: T) -> Token {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);

@@ -1,4 +1,4 @@
-//! How large the disks are, for GET_BOOKIE_INFO.
+//! Disk capacity and free space, for GET_BOOKIE_INFO.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,18 +7,20 @@ use std::path::PathBuf;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Space {
     pub total_bytes: u64,
-    /// What an ordinary user may still write.
+    /// Bytes available to an unprivileged user.
     pub free_bytes: u64,
 }
 
-/// Tells how much space there is; asked on a thread that may block.
+/// Reports disk space. It is called on a thread that may block.
 pub trait DiskSpace: Send + Sync {
+    /// Returns the total and free bytes.
+    ///
     /// # Errors
-    /// When a file system cannot be asked; the client gets "I/O error".
+    /// A file system cannot be queried; the client then gets "I/O error".
     fn space(&self) -> io::Result<Space>;
 }
 
-/// The file systems of some folders.
+/// Reports the space of the file systems that hold these directories.
 #[derive(Clone, Debug)]
 pub struct Folders(pub Vec<PathBuf>);
 
@@ -46,7 +48,7 @@ mod tests {
 
     #[test]
     fn a_file_system_counts_once() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let once = Folders(vec![folder.path().to_owned()]).space().expect("it is there");
         let twice = Folders(vec![folder.path().to_owned(); 2]).space().expect("it is there");
         assert_eq!(once.total_bytes, twice.total_bytes);

@@ -1,5 +1,5 @@
-//! What the wire server counts. Each I/O thread has counters of its own, so that recording never waits for another thread; whoever
-//! shows them adds them up.
+//! Counters and latency histograms of the wire server. Each I/O thread has its own, so that recording never waits for
+//! another thread; readers sum them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// What is timed, from the arrival of a request's last byte to the encoding of its answer.
+/// The kinds of requests that are timed, from the arrival of a request's last byte to the encoding of its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(usize)]
 pub enum Op {
     /// `ADD_ENTRY`, `ADD_ENTRY_REQUEST`
     Add,
-    /// Those of recoveries and replication; they are counted under [`Op::Add`], too.
+    /// Adds from recovery and replication. They are also counted under [`Op::Add`].
     RecoveryAdd,
     /// `READ_ENTRY`, `READ_ENTRY_REQUEST`
     Read,
@@ -29,11 +29,12 @@ pub enum Op {
     ListEntries,
     Auth,
     StartTls,
-    /// What was not understood.
+    /// A request with an unknown operation.
     Unknown,
 }
 
 impl Op {
+    /// All kinds, in the order of their discriminants.
     pub const ALL: [Op; 14] = [
         Op::Add,
         Op::RecoveryAdd,
@@ -77,7 +78,7 @@ fn upper_bound(bucket: usize) -> u64 {
     u64::try_from(next - 1).unwrap_or(u64::MAX)
 }
 
-/// How long one kind of request took, recorded by one thread.
+/// A latency histogram for one kind of request, recorded by one thread.
 #[derive(Debug)]
 struct Recorder {
     buckets: Box<[AtomicU64]>,
@@ -104,7 +105,7 @@ impl Recorder {
     }
 }
 
-/// How long requests of one kind and outcome took, since the start.
+/// A latency histogram for requests of one kind and outcome, since startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Latencies {
     buckets: Vec<u64>,
@@ -118,16 +119,18 @@ impl Default for Latencies {
 }
 
 impl Latencies {
+    /// Number of recorded requests.
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
+    /// Total duration of the recorded requests.
     pub fn sum(&self) -> Duration {
         Duration::from_nanos(self.sum_nanos)
     }
 
-    /// The time within which the share `quantile` (0.0 to 1.0) of the requests was answered, at most an eighth too long; zero if there
-    /// were none.
+    /// Returns the latency at `quantile` (0.0 to 1.0), overestimated by at most an eighth. Returns zero if no request
+    /// was recorded.
     pub fn quantile(&self, quantile: f64) -> Duration {
         let count = self.count();
         let wanted = ((count as f64 * quantile).ceil() as u64).clamp(1, count.max(1));
@@ -141,7 +144,7 @@ impl Latencies {
         Duration::ZERO
     }
 
-    /// What came after `earlier`, which was taken from the same counters.
+    /// Returns the requests recorded after `earlier`, a snapshot of the same counters.
     #[must_use]
     pub fn since(&self, earlier: &Latencies) -> Latencies {
         let buckets = self.buckets.iter().zip(&earlier.buckets).map(|(now, then)| now.saturating_sub(*then));
@@ -149,7 +152,7 @@ impl Latencies {
     }
 }
 
-/// Latencies by outcome, as the original's summaries have them (`success="true"`, `success="false"`).
+/// Latencies by outcome, as in BookKeeper's summaries (`success="true"`, `success="false"`).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OpLatencies {
     pub success: Latencies,
@@ -164,7 +167,8 @@ macro_rules! counters {
             $(pub(super) $name: AtomicU64,)*
         }
 
-        /// Sums over all threads. Read one by one, they need not fit together exactly.
+        /// The counters summed over all threads. They are read one by one, so they may be slightly inconsistent with
+        /// each other.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
         pub struct WireCounts {
             $($(#[$doc])* pub $name: u64,)*
@@ -172,7 +176,7 @@ macro_rules! counters {
 
         impl Counts {
             fn add_to(&self, sum: &mut WireCounts) {
-                // Gauges may be raised on one thread and lowered on another: only the sum means something.
+                // A gauge may be raised on one thread and lowered on another, so only the sum is meaningful.
                 $(sum.$name = sum.$name.wrapping_add(self.$name.load(Relaxed));)*
             }
         }
@@ -180,25 +184,25 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Ever accepted.
+    /// Connections accepted since startup.
     connections_opened,
-    /// Open now.
+    /// Connections that are open now.
     connections,
-    /// Refused because there were too many.
+    /// Connections refused because of the connection limit.
     connections_refused,
-    /// Closed because of what they sent.
+    /// Connections closed because of a protocol violation.
     connections_broken,
-    /// Closed because they held memory others waited for, and neither sent nor read.
+    /// Connections closed because they held memory that others waited for, and neither sent nor read.
     connections_stalled,
-    /// TLS handshakes that failed.
+    /// Failed TLS handshakes, and connections closed because they did not use the required TLS.
     tls_failures,
     /// Bytes read from sockets.
     received_bytes,
     /// Bytes written to sockets.
     sent_bytes,
-    /// `ADD_ENTRY_BYTES`: of acknowledged entries.
+    /// `ADD_ENTRY_BYTES`: bytes of acknowledged entries.
     added_bytes,
-    /// `READ_ENTRY_BYTES`: of entries in answers.
+    /// `READ_ENTRY_BYTES`: bytes of entries in responses.
     read_bytes,
     /// `ADD_ENTRY_IN_PROGRESS`
     adds_in_progress,
@@ -206,13 +210,13 @@ counters! {
     reads_in_progress,
     /// Long polls that wait now.
     long_polls_waiting,
-    /// `ADD_ENTRY_REJECTED`: answered with "too many requests".
+    /// `ADD_ENTRY_REJECTED`: adds answered with "too many requests".
     adds_rejected,
-    /// `READ_ENTRY_REJECTED`
+    /// `READ_ENTRY_REJECTED`: reads answered with "too many requests".
     reads_rejected,
     /// `ADD_ENTRY_BLOCKED`, `READ_ENTRY_BLOCKED`: connections that are not read now because a limit is reached.
     connections_blocked,
-    /// Reads that memory could not answer and that went to the pool.
+    /// Reads that were not answered from memory and went to the read pool.
     reads_from_disk,
     /// Write calls; `CHANNEL_WRITE`.
     writes,
@@ -246,28 +250,28 @@ pub(super) fn lower(counter: &AtomicU64, by: u64) {
     counter.fetch_sub(by, Relaxed);
 }
 
-/// Everything the wire server counts; shared with whoever shows it.
+/// All statistics of the wire server, shared with the code that exports them.
 #[derive(Debug, Default)]
 pub struct WireStats {
     threads: Mutex<Vec<Arc<ThreadStats>>>,
 }
 
 impl WireStats {
-    /// The counters of one more thread.
+    /// Creates and registers the counters of a new I/O thread.
     pub(super) fn register(&self) -> Arc<ThreadStats> {
         let thread = Arc::new(ThreadStats::new());
         self.threads.lock().push(thread.clone());
         thread
     }
 
-    /// All plain counters.
+    /// Returns the counters, summed over all threads.
     pub fn counts(&self) -> WireCounts {
         let mut sum = WireCounts::default();
         self.threads.lock().iter().for_each(|thread| thread.counts.add_to(&mut sum));
         sum
     }
 
-    /// How long requests of one kind took since the start. Copies some kilobytes.
+    /// Returns the latencies of one kind of request since startup. Copies a few kilobytes.
     pub fn latencies(&self, op: Op) -> OpLatencies {
         let mut found = OpLatencies::default();
         for thread in self.threads.lock().iter() {

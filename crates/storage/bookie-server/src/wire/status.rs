@@ -1,9 +1,12 @@
+//! Maps storage errors to status codes of the wire protocol.
+
 use bookkeeper_proto::BookieError;
 use bookkeeper_proto::wire::Status;
 
-/// What a client is told about an error of the storage.
+/// Returns the status that a client receives for a storage error.
 ///
-/// "No such ledger" and "no such entry" are proofs that recovery closes ledgers on, so damage and doubt have other words.
+/// "No such ledger" and "no such entry" are proofs on which recovery closes ledgers, so corruption and possible loss
+/// map to other statuses.
 pub(super) fn status_of(error: &BookieError) -> Status {
     match error {
         BookieError::NoLedger { .. } => Status::NoLedger,

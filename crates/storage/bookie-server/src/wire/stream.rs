@@ -1,3 +1,5 @@
+//! A client socket that can be upgraded to TLS.
+
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,11 +9,11 @@ use ::tls::tokio_rustls::server::TlsStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// A connection's bytes, before and after START_TLS.
+/// The byte stream of a connection, before or after START_TLS.
 pub(super) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<LargeReads<TcpStream>>>),
-    /// While the handshake has the socket, and when it failed.
+    /// The socket is in use by the TLS handshake, or the handshake failed.
     Gone,
 }
 

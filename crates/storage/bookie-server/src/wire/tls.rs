@@ -1,4 +1,4 @@
-//! TLS on the bookie's port: the files that its keys name.
+//! TLS settings of the bookie's port.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,24 +6,25 @@ use std::time::Duration;
 pub use ::tls::TlsError;
 use ::tls::{Clients, Identity, ServerSettings, ServerTls, Speaking};
 
-/// Files for TLS, all of them PEM.
+/// TLS settings. All files are in PEM format.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TlsConfig {
-    /// `tlsCertificatePath`: the bookie's certificate, then those that lead to its authority.
+    /// `tlsCertificatePath`: the bookie's certificate, followed by its intermediate certificates.
     pub certificates: PathBuf,
     /// `tlsKeyStore`: the private key, not encrypted.
     pub key: PathBuf,
-    /// `tlsTrustStore`: authorities of the clients' certificates. Needed if `require_client_certificate`.
+    /// `tlsTrustStore`: the CA certificates that verify clients. Required with `require_client_certificate`.
     pub trusted: Option<PathBuf>,
-    /// `tlsClientAuthentication`: refuse clients without a certificate of a trusted authority.
+    /// `tlsClientAuthentication`: require mTLS, and refuse clients without a certificate from a trusted CA.
     pub require_client_certificate: bool,
-    /// `onlySecureClientsAllowed`: whoever asks for anything in clear text is sent away.
+    /// `onlySecureClientsAllowed`: close connections that send any request other than START_TLS in plaintext.
     pub is_required: bool,
-    /// `tlsEnabledProtocols`, with commas; empty: all.
+    /// `tlsEnabledProtocols`: comma-separated TLS versions. Empty allows all.
     pub versions: String,
-    /// `tlsEnabledCipherSuites`, the same.
+    /// `tlsEnabledCipherSuites`: comma-separated cipher suites. Empty allows all.
     pub ciphers: String,
-    /// `tlsCertFilesRefreshDurationSeconds`: how often the files are looked at again, when somebody connects. `None`: never.
+    /// `tlsCertFilesRefreshDurationSeconds`: how often the files are checked for changes, when a client connects.
+    /// `None` means never.
     pub refresh: Option<Duration>,
 }
 
@@ -32,7 +33,7 @@ impl TlsConfig {
         let requires = self.require_client_certificate;
         ServerTls::new(ServerSettings {
             identity: Identity { certificates: self.certificates.clone(), key: self.key.clone() },
-            // Who need not show a certificate is not asked for one, as by the original.
+            // As in BookKeeper, a client certificate is requested only if it is required.
             trusted: self.trusted.clone().filter(|_| requires),
             clients: if requires { Clients::Required } else { Clients::Wanted },
             speaking: Speaking::parse(&self.versions, &self.ciphers)?,

@@ -1,4 +1,4 @@
-//! Who waits for the LAC of which ledger to move.
+//! Tracks the long polls that wait for the LAC of a ledger to advance.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -9,7 +9,7 @@ use rustc_hash::FxHashMap;
 
 use super::outbox::{Outbox, Token};
 
-/// Long polls that wait. Nobody pays for it while there are none.
+/// The waiting long polls, by ledger. While there are none, other requests do not take the lock.
 #[derive(Debug, Default)]
 pub(super) struct LacWatches {
     count: AtomicUsize,
@@ -28,34 +28,34 @@ impl LacWatches {
         self.count.load(SeqCst) == 0
     }
 
-    /// From now on the connection hears when the LAC is beyond `previous`. It looks once more after this call: a change that became
-    /// visible before is not announced any more.
+    /// Notifies the connection when the LAC exceeds `previous`. The caller must check the LAC again after this call,
+    /// because a change that became visible earlier is not reported.
     pub(super) fn watch(&self, ledger: LedgerId, previous: EntryId, outbox: &Arc<Outbox>, token: Token) {
         let mut ledgers = self.ledgers.lock();
         ledgers.entry(ledger).or_default().push(Watch { previous, outbox: outbox.clone(), token });
         self.count.fetch_add(1, SeqCst);
     }
 
-    /// It may have been woken in the meantime.
+    /// Removes a watch, unless it has already fired.
     pub(super) fn forget(&self, ledger: LedgerId, outbox: &Arc<Outbox>, token: Token) {
         drop(self.take(ledger, |watch| Arc::ptr_eq(&watch.outbox, outbox) && watch.token == token));
     }
 
-    /// The LAC of the ledger is `lac`, and everybody who looks sees it.
+    /// Wakes the watches below `lac`. The new LAC must already be visible to readers.
     pub(super) fn moved(&self, ledger: LedgerId, lac: EntryId) {
         if !self.is_empty() {
             wake(self.take(ledger, |watch| watch.previous < lac));
         }
     }
 
-    /// Waiting longer for this ledger makes no sense: it is fenced.
+    /// Wakes all watches of a ledger that was fenced.
     pub(super) fn wake_all_of(&self, ledger: LedgerId) {
         if !self.is_empty() {
             wake(self.take(ledger, |_| true));
         }
     }
 
-    /// Waiting longer for anything makes no sense.
+    /// Wakes all watches, for shutdown.
     pub(super) fn wake_everybody(&self) {
         let all = std::mem::take(&mut *self.ledgers.lock());
         let all: Vec<Watch> = all.into_values().flatten().collect();
@@ -75,7 +75,7 @@ impl LacWatches {
     }
 }
 
-/// Without the lock: a mailbox has one of its own.
+/// Notifies the connections. Call this without the lock, because each mailbox has its own.
 fn wake(watches: Vec<Watch>) {
     for watch in watches {
         watch.outbox.lac_moved(watch.token);

@@ -1,4 +1,4 @@
-//! Peers that do not speak the protocol.
+//! Tests with peers that violate the protocol.
 
 use std::io::Write as _;
 use std::net::Shutdown;
@@ -47,7 +47,7 @@ fn any_bytes_leave_the_server_in_good_health() {
         for _ in 0..random.random_range(1..6) {
             let mut body = vec![0; random.random_range(0..120)];
             random.fill(&mut body[..]);
-            // Mostly something that looks like a message.
+            // Most frames begin like a real message.
             if let Some(first) = body.first_mut().filter(|_| random.random_bool(0.8)) {
                 *first = if random.random_bool(0.5) { 0x0a } else { 2 };
             }
@@ -58,7 +58,7 @@ fn any_bytes_leave_the_server_in_good_health() {
             bytes.extend_from_slice(&len.to_be_bytes());
             bytes.extend_from_slice(&body);
         }
-        // It may be closed before all of it is written.
+        // The server may close the connection before all bytes are written.
         let _ = client.stream.write_all(&bytes);
         let _ = client.stream.shutdown(Shutdown::Write);
         while client.try_receive_body().is_some() {}

@@ -1,4 +1,4 @@
-//! What a client cannot make the server do: hold ever more memory, or keep others from being served.
+//! Tests that no client can make the server hold unbounded memory or starve other clients.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -14,7 +14,7 @@ fn frame(request: bookkeeper_proto::wire::Request) -> Vec<u8> {
     out.to_bytes().to_vec()
 }
 
-/// Writes until the server reads no more; answers how many bytes it took.
+/// Writes until the server stops reading, and returns the number of bytes written.
 fn flood(client: &mut Client, frame: &[u8], stage: &Stage) -> usize {
     client.stream.set_nonblocking(true).unwrap();
     let deadline = deadline();
@@ -72,7 +72,7 @@ fn all_connections_together_hold_what_is_allowed() {
         }
     }
     let (requests, _) = stage.server().held_bytes();
-    // One frame at a time may go beyond, and each connection has read one block when it notices.
+    // One frame at a time may exceed the limit, and each connection has read one block before it stops.
     assert!(requests < (2 << 20) + 10 * (256 << 10) + 200_000, "{requests} bytes");
     stage.disk.release();
     for (client, at) in clients.iter_mut().zip(at) {
@@ -96,7 +96,7 @@ fn who_does_not_read_answers_is_not_read() {
         client.stream.write_all(&requests).unwrap();
         eventually("it is not read", || stage.stats.counts().connections_blocked == 1);
         let (_, answers) = stage.server().held_bytes();
-        // Reads that were under way when the limit was met may all bring an entry: eight threads.
+        // Each of the eight read threads may still return an entry after the limit is reached.
         assert!(answers < (8 << 20) + (2 << 20), "{answers} bytes");
         let mut other = stage.connect();
         assert_eq!(other.ask_v2(add(2, 0, -1, b"")), added(Status::Ok, 2, 0), "others are served");
@@ -120,7 +120,7 @@ fn who_keeps_others_from_being_answered_goes() {
     for _ in 0..100 {
         client.send_v2(read(1, 0));
     }
-    // Another reader is served at once, until it has to wait for memory, and gets it because the first one loses its connection.
+    // A second reader is served until it has to wait for memory, which it gets when the first one is disconnected.
     let mut other = stage.connect();
     let deadline = deadline();
     while stage.stats.counts().connections_stalled == 0 {

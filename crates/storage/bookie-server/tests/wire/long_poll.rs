@@ -1,4 +1,4 @@
-//! Readers that wait for the LAC.
+//! Tests of long polls for the LAC.
 
 use bookkeeper_proto::wire::{LongPoll, ReadAs, ReadRequest, Request, Response, Status, WriteLacRequest};
 use bookkeeper_proto::{EntryId, LedgerId};
@@ -8,7 +8,7 @@ use crate::stage::{Client, KEY, Stage, add, added, entry, eventually, fence, lon
 
 const LONG: Option<i64> = Some(3_600_000);
 
-/// Status, entry, its bytes, LAC; and whether it is said when the LAC changed.
+/// Returns the status, the entry id, the entry's bytes, the LAC, and whether the response has a LAC update time.
 fn parts(response: Response) -> (Status, i64, Option<Bytes>, Option<i64>, bool) {
     let Response::Read { status, entry, body, max_lac, lac_updated_ms, .. } = response else { panic!("{response:?}") };
     (status, entry.0, body, max_lac.map(|lac| lac.0), lac_updated_ms.is_some_and(|ms| ms > 1_600_000_000_000))
@@ -30,7 +30,7 @@ fn waiting(stage: &Stage, count: u64) {
 #[test]
 fn an_add_that_moves_the_lac_wakes() {
     let (stage, mut writer, mut reader) = stage_with_entries(3);
-    // LAC is 1: what comes after 0 is there at once.
+    // The LAC is 1, so the entry after 0 is returned immediately.
     let behind = reader.ask(long_poll(1, 0, LONG, true));
     assert_eq!(parts(behind), (Status::Ok, 1, Some(entry(1, 1, 0, b"x")), Some(1), false));
     reader.send(long_poll(1, 1, LONG, true));

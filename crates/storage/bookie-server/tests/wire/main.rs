@@ -1,4 +1,4 @@
-//! The wire server through its sockets.
+//! Tests of the wire server over real sockets.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod hostile;

@@ -1,4 +1,5 @@
-//! Requests recorded from the Java client, and what a bookie of BookKeeper 4.17.1 answered: the same bytes here.
+//! Replays requests recorded from the Java client, and expects the same response bytes as from a BookKeeper 4.17.1
+//! bookie.
 
 use std::io::Write as _;
 
@@ -6,13 +7,13 @@ use serde_json::Value;
 
 use crate::stage::Stage;
 
-/// Where a better answer is given, and why.
+/// Cases in which Hulse deliberately responds differently from BookKeeper.
 const BETTER: [(&str, &str); 1] = [
-    // An entry id below 0 would be written and never be found: a bad request.
+    // An entry with a negative id could be written but never read, so it is a bad request.
     ("v2-add-negative-entry", "0000001802010000000000640000000700000029fffffffffffffffb"),
 ];
 
-/// What differs from bookie to bookie is compared up to here, in digits.
+/// Cases whose response differs between bookies, with the number of hex digits to compare.
 const VOLATILE: [(&str, usize); 1] = [("bookie-info", 28)];
 
 #[test]

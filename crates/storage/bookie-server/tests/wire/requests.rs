@@ -1,4 +1,4 @@
-//! What each request is answered with, beyond what was recorded.
+//! Tests of the responses to each kind of request, beyond the recorded cases.
 
 use bookkeeper_proto::wire::{
     AddRequest, AuthMessage, Availability, BatchReadRequest, BookieInfo, Envelope, Fence, HIGH_PRIORITY, InfoRequest,
@@ -22,7 +22,7 @@ fn many_adds_in_one_piece_are_each_answered() {
         Response::Add { status: Status::Ok, ledger, entry } => (ledger.0, entry.0),
         other => panic!("{other:?}"),
     };
-    // Each ledger's in the order of its adds.
+    // The responses for each ledger arrive in the order of its adds.
     let of_one = |ledger| ends.iter().map(number).filter(|end| end.0 == ledger).map(|end| end.1).collect::<Vec<_>>();
     assert_eq!(of_one(1), (0..500).collect::<Vec<_>>());
     assert_eq!(of_one(2), (0..500).collect::<Vec<_>>());
@@ -45,7 +45,7 @@ fn bad_requests() {
     let ledger = LedgerId(-1);
     assert_eq!(client.ask(add(-1, 0, -1, b"")), added(Status::BadRequest, -1, 0));
     assert_eq!(client.ask(add(1, -1, -1, b"")), added(Status::BadRequest, 1, -1));
-    // The ids outside say something else than those in the entry.
+    // The ids in the request differ from those in the entry's header.
     let Request::Add(add_5) = add(1, 5, 4, b"hello") else { unreachable!() };
     let other = Request::Add(AddRequest { entry: EntryId(6), ..add_5.clone() });
     assert_eq!(client.ask(other), added(Status::BadRequest, 1, 6));
@@ -86,7 +86,7 @@ fn keys_and_fences() {
         Request::WriteLac(WriteLacRequest { ledger, lac: EntryId(0), key, body })
     };
     assert_eq!(client.ask(lac(OTHER_KEY)).status(), Status::Unauthorized);
-    // Nothing of it has fenced the ledger.
+    // None of these requests has fenced the ledger.
     assert_eq!(client.ask(add(1, 1, 0, b"b")), added(Status::Ok, 1, 1));
     let Response::Read { status: Status::Ok, entry, body, .. } = client.ask(fence(1, 0, Some(KEY))) else {
         panic!("no entry")
@@ -98,7 +98,8 @@ fn keys_and_fences() {
     assert_eq!(client.ask(lac(KEY)).status(), Status::Ok, "a fenced ledger still takes its LAC");
 }
 
-/// A recovery that hears of a fence, or of an absent entry, closes the ledger: the fence must not get lost any more.
+/// A recovery closes the ledger once it sees a fence confirmed or an entry absent, so the fence must be durable by
+/// then.
 #[test]
 fn a_fence_is_answered_when_it_is_durable() {
     let stage = Stage::new();
@@ -153,7 +154,7 @@ fn batch_reads_end_where_they_must() {
         let found = if status.is_ok() { Ok(entries.len()) } else { Err(status) };
         assert_eq!(found, expected, "from {first}, {max_count} entries, {max_bytes} bytes");
     };
-    // Each entry takes 104 bytes in the answer, which has 36 of its own.
+    // Each entry takes 104 bytes in the response, which has 36 bytes of overhead.
     check(0, 3, 1 << 20, None, Ok(3));
     check(0, 0, 36 + 3 * 104, None, Ok(3));
     check(0, 0, 35 + 3 * 104, None, Ok(2));

@@ -1,4 +1,4 @@
-//! A server on a simulated disk, and a client that writes and reads whole messages.
+//! The test fixture: a server on a simulated disk, and a client that sends and receives whole messages.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -18,7 +18,7 @@ use disk::simulated::SimDisk;
 use disk::{Disk, DiskFile, OpenMode, SyncPoint};
 use parking_lot::{Condvar, Mutex};
 
-/// Nothing takes so long; whoever waits longer has found a bug.
+/// Timeout of every wait in these tests. Reaching it indicates a bug.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(crate) const KEY: MasterKey = MasterKey([7; 20]);
@@ -31,7 +31,7 @@ pub(crate) struct Stage {
     pub(crate) disk: HeldDisk,
 }
 
-/// Numbers as large as those that were recorded.
+/// Disk figures of the same magnitude as those in the recorded responses.
 pub(crate) const SPACE: Space = Space { total_bytes: 270 << 30, free_bytes: 60 << 30 };
 
 struct FixedSpace;
@@ -74,14 +74,14 @@ impl Stage {
     }
 }
 
-/// A test that failed while the disk was held must say so instead of waiting for it.
+/// Releases the disk, so that a test that fails while the disk is held does not hang.
 impl Drop for Stage {
     fn drop(&mut self) {
         self.disk.release();
     }
 }
 
-/// Waits for a condition; fails when it does not come.
+/// Waits for a condition, and panics after the timeout.
 #[track_caller]
 pub(crate) fn eventually(what: &str, condition: impl Fn() -> bool) {
     let deadline = deadline();
@@ -108,7 +108,7 @@ impl Deadline {
     }
 }
 
-/// A client of both versions. Messages may be sent ahead of reading answers.
+/// A client for both protocol versions. Requests may be pipelined.
 pub(crate) struct Client<S = TcpStream> {
     pub(crate) stream: S,
     read: BytesMut,
@@ -224,7 +224,7 @@ pub(crate) fn added(status: Status, ledger: i64, entry: i64) -> Response {
     Response::Add { status, ledger: LedgerId(ledger), entry: EntryId(entry) }
 }
 
-/// A simulated disk whose syncs can be held back.
+/// A simulated disk whose fsyncs can be held back.
 #[derive(Clone)]
 pub(crate) struct HeldDisk {
     pub(crate) disk: Arc<SimDisk>,
@@ -238,7 +238,7 @@ struct Gate {
 }
 
 impl HeldDisk {
-    /// From now on no sync ends.
+    /// Blocks every fsync until `release` is called.
     pub(crate) fn hold(&self) {
         *self.gate.is_shut.lock() = true;
     }

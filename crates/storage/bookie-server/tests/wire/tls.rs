@@ -1,4 +1,4 @@
-//! TLS on the same port.
+//! Tests of START_TLS on the bookie's port.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -54,7 +54,7 @@ fn stage(tls: TlsConfig) -> Stage {
     Stage::with_wire(|config| config.tls = Some(tls))
 }
 
-/// Asks for TLS and does the handshake; `certificate`: the client's, by name.
+/// Sends START_TLS and performs the handshake. `certificate` names the client's certificate files.
 fn upgrade(
     mut client: Client,
     folder: &Path,
@@ -91,7 +91,7 @@ fn both_versions_travel_in_tls() {
     authority.issue(folder.path(), "bookie");
     let stage = stage(config(folder.path(), false));
     let mut clear = stage.connect();
-    assert_eq!(clear.ask(add(1, 0, -1, b"clear")), added(Status::Ok, 1, 0), "TLS is no duty");
+    assert_eq!(clear.ask(add(1, 0, -1, b"clear")), added(Status::Ok, 1, 0), "TLS is optional");
     let mut client = upgrade(stage.connect(), folder.path(), None).unwrap();
     let large = vec![7; 300_000];
     assert_eq!(client.ask_v2(add(1, 1, 0, &large)), added(Status::Ok, 1, 1));
@@ -112,13 +112,13 @@ fn clients_show_their_certificates() {
     let mut client = upgrade(stage.connect(), folder.path(), Some("client")).unwrap();
     assert_eq!(client.ask(add(1, 0, -1, b"x")), added(Status::Ok, 1, 0));
     for (n, certificate) in [None, Some("stranger")].into_iter().enumerate() {
-        // With TLS 1.3 a client hears only after its own part that it was refused.
+        // With TLS 1.3, a client learns that it was refused only after its own part of the handshake.
         let upgraded = upgrade(stage.connect(), folder.path(), certificate);
         let read = upgraded.and_then(|mut client| client.stream.read(&mut [0]));
         assert!(matches!(read, Err(_) | Ok(0)), "nothing is served");
         eventually("it is counted", || stage.stats.counts().tls_failures == n as u64 + 1);
     }
-    // Nor is anybody served who does not ask for TLS at all: a read of entry 0 of ledger 1, in version 2.
+    // A client that does not request TLS is refused too. This is a version 2 read of entry 0 of ledger 1.
     let mut clear = stage.connect();
     let read_in_clear = [&[0, 0, 0, 20, 2, 2, 0, 0][..], &1u64.to_be_bytes(), &0u64.to_be_bytes()].concat();
     clear.stream.write_all(&read_in_clear).unwrap();
@@ -135,7 +135,7 @@ fn changed_files_count_for_the_next_connection() {
     let stage = stage(config(folder.path(), false));
     let mut client = upgrade(stage.connect(), folder.path(), None).unwrap();
     assert_eq!(client.ask(read(1, 0)).status(), Status::NoLedger);
-    // What cannot be used changes nothing.
+    // An unusable key file is ignored, and the old key stays in use.
     let (certificate, key) = (folder.path().join("bookie.pem"), folder.path().join("bookie.key"));
     let good = std::fs::read(&key).unwrap();
     replace(&key, b"no key");
@@ -150,7 +150,7 @@ fn changed_files_count_for_the_next_connection() {
     assert_eq!(client.ask(read(1, 0)).status(), Status::NoLedger);
 }
 
-/// Writes a file with a time of change that it never had.
+/// Writes a file and gives it a modification time that it never had before.
 fn replace(path: &Path, bytes: &[u8]) {
     let before = std::fs::metadata(path).unwrap().modified().unwrap();
     std::fs::write(path, bytes).unwrap();
@@ -158,7 +158,7 @@ fn replace(path: &Path, bytes: &[u8]) {
     file.set_modified(before + Duration::from_secs(10)).unwrap();
 }
 
-/// Somebody between client and bookie could put requests in front of those of the client.
+/// Otherwise a man in the middle could inject requests ahead of the client's own.
 #[test]
 fn nothing_in_clear_follows_start_tls() {
     let folder = tempfile::tempdir().unwrap();
