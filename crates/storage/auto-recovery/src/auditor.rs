@@ -1,4 +1,4 @@
-//! The auditor: one daemon of the cluster, which finds out what lacks replicas.
+//! The auditor: the one elected daemon of a cluster that finds under-replicated ledgers and marks them.
 
 mod checks;
 mod core;
@@ -25,26 +25,26 @@ use crate::catalog::{BookieIndex, Catalog, CatalogError};
 use crate::nodes::{NodeError, UnderReplication};
 use crate::stats::{Stats, count};
 
-/// Marks that are written at once.
+/// Number of under-replication markers that are written concurrently.
 const MARKS_AT_ONCE: usize = 16;
 
-/// The pause after the metadata store failed.
+/// Delay before retrying after a metadata store failure.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// What an auditor needs.
+/// The driver of the [`Auditor`] state machine, with its dependencies and settings.
 #[derive(Clone)]
 pub struct Auditing {
     pub catalog: Catalog,
     pub nodes: UnderReplication,
     pub bookies: Arc<dyn Bookies>,
     pub config: AuditorConfig,
-    /// `lostBookieRecoveryDelay` in seconds, for a cluster where nobody has said another one.
+    /// `lostBookieRecoveryDelay` in seconds, used if the metadata store has no value yet.
     pub lost_bookie_recovery_delay: u32,
-    /// `storeSystemTimeAsLedgerUnderreplicatedMarkTime`: marks say when they were made.
+    /// `storeSystemTimeAsLedgerUnderreplicatedMarkTime`: whether markers record when they were written.
     pub marks_have_times: bool,
-    /// How far apart the replicas of an entry stand.
+    /// The placement policy that ledgers are checked against.
     pub policy: Policy,
-    /// Ledgers whose replicas could stand further apart are marked, too: workers move them.
+    /// Whether to also mark ledgers that violate the placement policy, so that workers move their replicas.
     pub marks_misplaced: bool,
     pub stats: Arc<Stats>,
 }
@@ -60,7 +60,7 @@ pub enum AuditError {
 
 type Job = Pin<Box<dyn Future<Output = Done> + Send>>;
 
-/// How a job ended.
+/// The result of an auditor job.
 enum Done {
     Indexed { index: BookieIndex, available: BTreeSet<BookieId> },
     Marked,
@@ -69,11 +69,11 @@ enum Done {
 }
 
 impl Auditing {
-    /// Audits for as long as this future is polled: the caller drops it when somebody else may be the auditor. A job that is
-    /// dropped half-way leaves marks behind that are all justified.
+    /// Audits for as long as this future is polled. The caller drops it when another daemon may have become the
+    /// auditor. A cancelled job leaves only valid markers behind.
     ///
     /// # Errors
-    /// What keeps it from beginning.
+    /// The initial state cannot be read from the metadata store.
     pub async fn run(&self) -> Result<(), AuditError> {
         let store: &dyn MetadataStore = &*self.catalog.store;
         let began = Instant::now();
@@ -122,7 +122,8 @@ impl Auditing {
                     None => std::future::pending().await,
                 }
             };
-            // Any order is right: every branch is either kept (`job`, the alarm's time) or loses nothing when it is dropped.
+            // Any branch order is correct: each branch either keeps its state outside (`job`, `wake_at`) or is
+            // cancel-safe.
             event = tokio::select! {
                 done = finished => {
                     job = None;
@@ -150,7 +151,7 @@ impl Auditing {
                     match self.nodes.lost_bookie_recovery_delay().await {
                         Ok(seconds) => seconds.map(|seconds| AuditorEvent::Delay(Duration::from_secs(seconds.into()))),
                         Err(error) => {
-                            warn!(error = %Chain(&error), "the auditor cannot read the delay; what it was before counts");
+                            warn!(error = %Chain(&error), "the auditor cannot read lostBookieRecoveryDelay; keeping the previous value");
                             None
                         }
                     }
@@ -169,7 +170,7 @@ impl Auditing {
         }
     }
 
-    /// The bookies that run, as soon as that can be known.
+    /// Reads the registered bookies, retrying until the metadata store answers.
     async fn registered(&self) -> BTreeSet<BookieId> {
         loop {
             match self.catalog.registered().await {
@@ -179,7 +180,7 @@ impl Auditing {
         }
     }
 
-    /// Whether auto-recovery may work, as soon as that can be known.
+    /// Reads whether auto-recovery is enabled, retrying until the metadata store answers.
     async fn is_enabled(&self) -> bool {
         loop {
             match self.nodes.is_enabled().await {
@@ -193,14 +194,14 @@ impl Auditing {
         let began = Instant::now();
         let result = async {
             let index = self.catalog.index().await?;
-            // Afterwards: a bookie that has come back meanwhile is not missing.
+            // The bookies are read after the index, so that one that has returned meanwhile does not count as missing.
             let available = self.catalog.registered().await?.all();
             Ok::<_, CatalogError>(Done::Indexed { index, available })
         };
         let result = result.await;
         self.stats.auditor.indexing.note(began.elapsed(), result.is_ok());
         result.unwrap_or_else(|error| {
-            warn!(error = %Chain(&error), "the auditor cannot find out which ledgers lack bookies; it tries again");
+            warn!(error = %Chain(&error), "the auditor cannot index the ledgers by bookie; retrying");
             Done::Failed
         })
     }
@@ -217,7 +218,7 @@ impl Auditing {
         while let Some(result) = marking.next().await {
             match result {
                 Ok(()) => count(&self.stats.auditor.under_replicated, 1),
-                // The others are marked nevertheless.
+                // A failure does not stop the other ledgers from being marked.
                 Err(error) => failed = Some(error),
             }
         }
@@ -229,7 +230,7 @@ impl Auditing {
                 Done::Marked
             }
             Some(error) => {
-                warn!(error = %Chain(&error), "the auditor cannot mark a ledger; it tries again");
+                warn!(error = %Chain(&error), "the auditor cannot mark a ledger as under-replicated; retrying");
                 Done::Failed
             }
         }
@@ -240,13 +241,13 @@ impl Auditing {
     }
 }
 
-/// The auditor can do nothing meanwhile that would not be a guess.
+/// Logs the error and sleeps. Without the metadata store the auditor could only guess.
 async fn wait_for_store(error: &(dyn std::error::Error + Sync)) {
-    warn!(error = %Chain(error), "the auditor waits for the metadata store");
+    warn!(error = %Chain(error), "the auditor cannot read the metadata store; retrying");
     tokio::time::sleep(PAUSE).await;
 }
 
-/// Each ledger that needs one of the lost bookies, and which.
+/// Returns each ledger that uses a lost bookie, with the lost bookies that it uses.
 fn of_lost(index: &BookieIndex, lost: &BTreeSet<BookieId>) -> Vec<(LedgerId, Vec<BookieId>)> {
     let mut by_ledger = std::collections::BTreeMap::<LedgerId, Vec<BookieId>>::new();
     for bookie in lost {
@@ -259,7 +260,7 @@ fn of_lost(index: &BookieIndex, lost: &BTreeSet<BookieId>) -> Vec<(LedgerId, Vec
 
 /// Milliseconds since 1970.
 fn wall_clock_ms() -> u64 {
-    #[expect(clippy::disallowed_methods, reason = "marks carry the time of day, for people to read")]
+    #[expect(clippy::disallowed_methods, reason = "markers record the wall-clock time for operators")]
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! How bookies are reached.
+//! The interface through which auto-recovery accesses bookies.
 
 use std::sync::Arc;
 
@@ -11,10 +11,12 @@ use ledger::directory::RemoteBookies;
 /// Access to the bookies of a cluster by their ids.
 #[async_trait]
 pub trait Bookies: Send + Sync {
-    /// `None`: it is not known where the bookie is. That says nothing about what it holds.
+    /// Returns access to a bookie, or `None` if its address is unknown. `None` says nothing about the entries that the
+    /// bookie holds.
     async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>>;
 
-    /// Which entries of the ledger the bookie holds. `None`: it does not tell, which proves nothing. By default none tells.
+    /// Lists the entries of the ledger that the bookie holds. `None` means that no list is available, which proves
+    /// nothing; the default implementation always returns it.
     async fn entries_of(&self, _bookie: &BookieId, _ledger: LedgerId) -> Option<Availability> {
         None
     }

@@ -1,4 +1,4 @@
-//! What the cluster says about its ledgers and bookies.
+//! Reads and updates a cluster's ledger metadata and bookie registrations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -13,7 +13,7 @@ use metadata::{Expected, MetadataError, MetadataStore};
 
 use crate::fragments::Presence;
 
-/// Reads of metadata that are under way at once while all ledgers are looked at.
+/// Number of concurrent metadata reads during a scan of all ledgers.
 const READS_AT_ONCE: usize = 16;
 
 /// The ledgers and bookies of one cluster. Cheap to clone.
@@ -23,12 +23,12 @@ pub struct Catalog {
     pub root: LedgersRoot,
 }
 
-/// Why the cluster did not tell.
+/// Why the cluster's metadata could not be read or written.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CatalogError {
     #[error("cannot {doing} `{path}`")]
     Metadata { doing: &'static str, path: String, source: MetadataError },
-    #[error("cannot understand `{path}`")]
+    #[error("cannot parse the ledger metadata at `{path}`")]
     BadMetadata { path: String, source: LedgerMetadataError },
     #[error(transparent)]
     Unexpected(#[from] UnexpectedNode),
@@ -36,7 +36,7 @@ pub enum CatalogError {
     NotInitialized { root: String },
 }
 
-/// A ledger's metadata, with what is needed to replace them.
+/// A ledger's metadata with the path and version that a compare-and-set needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Found {
     pub path: String,
@@ -44,7 +44,7 @@ pub struct Found {
     pub version: i64,
 }
 
-/// The bookies that run.
+/// The registered bookies.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Registered {
     pub writable: BTreeSet<BookieId>,
@@ -52,6 +52,7 @@ pub struct Registered {
 }
 
 impl Registered {
+    /// Returns how the bookie is registered. A bookie in both lists counts as writable.
     pub fn presence(&self, bookie: &BookieId) -> Presence {
         if self.writable.contains(bookie) {
             Presence::Writable
@@ -62,19 +63,20 @@ impl Registered {
         }
     }
 
+    /// Returns the writable and the read-only bookies together.
     pub fn all(&self) -> BTreeSet<BookieId> {
         self.writable.union(&self.read_only).cloned().collect()
     }
 }
 
-/// Which ledgers each bookie stands in.
+/// Maps each bookie to the ledgers that use it.
 pub type BookieIndex = BTreeMap<BookieId, Vec<LedgerId>>;
 
 impl Catalog {
-    /// All ledgers, ascending.
+    /// Lists all ledgers in ascending order.
     ///
     /// # Errors
-    /// Whatever keeps the list from being complete.
+    /// Any failure that could make the list incomplete.
     pub async fn ledgers(&self) -> Result<Vec<LedgerId>, CatalogError> {
         let root = self.root.as_str();
         if !self.store.exists(root).await.map_err(failed("list", root))? {
@@ -88,7 +90,8 @@ impl Catalog {
         Ok(walk.into_ledgers())
     }
 
-    /// The ledger, wherever the cluster's layout has it; `None`: it was deleted.
+    /// Reads a ledger's metadata from whichever path the cluster's layout uses. Returns `None` if the ledger was
+    /// deleted.
     pub async fn find(&self, ledger: LedgerId) -> Result<Option<Found>, CatalogError> {
         for path in self.root.possible_paths(ledger) {
             let Some(node) = self.store.get(&path).await.map_err(failed("read", &path))? else { continue };
@@ -100,7 +103,8 @@ impl Catalog {
         Ok(None)
     }
 
-    /// Replaces metadata if they are still what was found; `false`: they are not, or it is not known, so read them again.
+    /// Replaces the metadata by compare-and-set. Returns `false` if it has changed or the outcome is unknown; the
+    /// caller must then read it again.
     pub async fn replace(&self, found: &Found, metadata: &LedgerMetadata) -> Result<bool, CatalogError> {
         match self.store.put(&found.path, metadata.encode(), Expected::Version(found.version)).await {
             Ok(_) => Ok(true),
@@ -109,10 +113,10 @@ impl Catalog {
         }
     }
 
-    /// The bookies that run.
+    /// Lists the registered bookies.
     ///
-    /// A bookie that changes from one list to the other stands in both for a moment. It is read as "there" whichever way it goes:
-    /// the list of the writable ones is read before and after the other one.
+    /// A bookie that switches between writable and read-only is briefly in both lists. The writable list is read both
+    /// before and after the read-only list, so that such a bookie is seen whichever way it moves.
     pub async fn registered(&self) -> Result<Registered, CatalogError> {
         let list = async |path: String| {
             let names = self.store.children(&path).await.map_err(failed("list", &path))?;
@@ -126,22 +130,22 @@ impl Catalog {
         Ok(Registered { writable, read_only })
     }
 
-    /// Where operators say that bookies stand. What cannot be understood counts as not said: copies in one rack are better than
-    /// no copies.
+    /// Reads the rack configuration. A malformed one counts as empty, because replicas in one rack are better than no
+    /// replicas.
     pub async fn racks(&self) -> Result<RackMap, CatalogError> {
         let node = self.store.get(RACKS_PATH).await.map_err(failed("read", RACKS_PATH))?;
         let parsed = RackMap::parse(&node.map(|node| node.value).unwrap_or_default());
         Ok(parsed.unwrap_or_else(|error| {
-            tracing::warn!(%error, "racks of bookies cannot be understood: replicas may come to stand in one");
+            tracing::warn!(%error, "cannot parse the rack configuration; new replicas may end up in the same rack");
             RackMap::default()
         }))
     }
 
-    /// All ledgers with their metadata, ascending. Those whose metadata cannot be understood are left out, and a warning says so:
-    /// nothing can be concluded about them.
+    /// Streams all ledgers with their metadata in ascending order. A ledger whose metadata cannot be parsed is skipped
+    /// with a warning, because nothing can be concluded about it.
     ///
     /// # Errors
-    /// Whatever keeps them from being complete.
+    /// Any failure that could make the result incomplete.
     pub async fn all(
         &self,
     ) -> Result<impl Stream<Item = Result<(LedgerId, LedgerMetadata), CatalogError>> + Send, CatalogError> {
@@ -149,7 +153,7 @@ impl Catalog {
             match self.find(ledger).await {
                 Ok(found) => Ok(found.map(|found| (ledger, found.metadata))),
                 Err(error @ CatalogError::BadMetadata { .. }) => {
-                    tracing::warn!(%ledger, %error, "a ledger is left out: its replicas are not looked after");
+                    tracing::warn!(%ledger, %error, "skipping a ledger with unreadable metadata; auto-recovery does not protect it");
                     Ok(None)
                 }
                 Err(error) => Err(error),
@@ -159,10 +163,10 @@ impl Catalog {
         Ok(found.try_filter_map(|found| ready(Ok(found))))
     }
 
-    /// Which ledgers each bookie stands in, over all ledgers but those that [`Catalog::all`] leaves out.
+    /// Builds the index from bookies to ledgers, over all ledgers except those that [`Catalog::all`] skips.
     ///
     /// # Errors
-    /// Whatever keeps the index from being complete.
+    /// Any failure that could make the index incomplete.
     pub async fn index(&self) -> Result<BookieIndex, CatalogError> {
         let mut ledgers = pin!(self.all().await?);
         let mut index = BookieIndex::new();

@@ -1,4 +1,4 @@
-//! An auditor, if elected, and a worker, together: what the original calls the auto-recovery daemon.
+//! The auto-recovery daemon: as in BookKeeper, a replication worker together with a candidate for the auditor.
 
 use std::sync::Arc;
 
@@ -14,30 +14,30 @@ use crate::nodes::{NodeError, UnderReplication};
 use crate::stats::Stats;
 use crate::worker::{Repairer, Worker, WorkerConfig};
 
-/// How a daemon works.
+/// Settings of an auto-recovery daemon.
 #[derive(Clone, Debug)]
 pub struct DaemonConfig {
-    /// Under which name it stands for election: the id that a bookie with this configuration has.
+    /// The daemon's id in the auditor election: the id that a bookie with this configuration would have.
     pub id: BookieId,
     pub auditor: AuditorConfig,
-    /// `lostBookieRecoveryDelay` in seconds, for a cluster where nobody has said another one.
+    /// `lostBookieRecoveryDelay` in seconds, used if the metadata store has no value yet.
     pub lost_bookie_recovery_delay: u32,
-    /// `storeSystemTimeAsLedgerUnderreplicatedMarkTime`
+    /// `storeSystemTimeAsLedgerUnderreplicatedMarkTime`: whether markers record when they were written.
     pub marks_have_times: bool,
     pub worker: WorkerConfig,
 }
 
-/// A daemon that runs. Dropping it stops it without waiting.
+/// A running auto-recovery daemon. Dropping it aborts its tasks without waiting.
 pub struct Daemon {
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Daemon {
-    /// Starts on the current runtime.
+    /// Spawns the auditor candidate and the worker on the current runtime.
     ///
     /// # Errors
-    /// The nodes cannot be used: see [`UnderReplication::prepare`].
+    /// The under-replication nodes cannot be used: see [`UnderReplication::prepare`].
     pub async fn start(
         store: Arc<dyn MetadataStore>,
         root: LedgersRoot,
@@ -67,13 +67,13 @@ impl Daemon {
         Ok(Daemon { stop, tasks })
     }
 
-    /// Gives office and locks back and waits until both have ended.
+    /// Leaves the election, releases the locks, and waits for both tasks to end.
     pub async fn stop(mut self) {
-        // Both may have ended by themselves, because the store is closed.
+        // Both tasks may already have ended because the store was closed.
         let _ = self.stop.send(true);
         for task in std::mem::take(&mut self.tasks) {
             if let Err(error) = task.await {
-                tracing::error!(%error, "a task of auto-recovery ended badly");
+                tracing::error!(%error, "an auto-recovery task panicked or was cancelled");
             }
         }
     }

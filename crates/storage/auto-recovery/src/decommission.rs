@@ -1,4 +1,4 @@
-//! Waits until no ledger needs a stopped bookie any more.
+//! Decommissions a stopped bookie by waiting until no ledger uses it.
 
 use std::time::Duration;
 
@@ -8,21 +8,21 @@ use crate::catalog::{Catalog, CatalogError};
 use crate::fragments::Presence;
 use crate::nodes::{NodeError, UnderReplication};
 
-/// A bookie that is to leave the cluster. The daemons of the cluster do the copying.
+/// The decommissioning of one bookie. The cluster's auto-recovery daemons do the copying.
 pub struct Decommission {
     pub catalog: Catalog,
     pub nodes: UnderReplication,
     pub bookie: BookieId,
-    /// Between looks at the metadata of all ledgers.
+    /// Interval between scans of the metadata of all ledgers.
     pub look_again: Duration,
 }
 
-/// Why a bookie is not decommissioned.
+/// Why a bookie cannot be decommissioned.
 #[derive(Debug, thiserror::Error)]
 pub enum DecommissionError {
-    #[error("bookie {bookie} runs: stop it first")]
+    #[error("bookie {bookie} is still running: stop it first")]
     Runs { bookie: BookieId },
-    #[error("auto-recovery is disabled in this cluster: nobody would copy the ledgers of bookie {bookie}")]
+    #[error("auto-recovery is disabled in this cluster, so the ledgers of bookie {bookie} would not be re-replicated")]
     Disabled { bookie: BookieId },
     #[error("no auditor is elected: start auto-recovery (`hulse autorecovery`) first")]
     NoAuditor,
@@ -33,8 +33,8 @@ pub enum DecommissionError {
 }
 
 impl Decommission {
-    /// Asks for an audit and waits until no ledger's metadata name the bookie, and none is marked because of it. `progress` is
-    /// told how many ledgers are left after each look. The cookie stays: that is the caller's decision.
+    /// Triggers an audit and waits until no ledger's metadata names the bookie and no ledger is marked because of it.
+    /// `progress` receives the number of remaining ledgers after each scan. Deleting the cookie is left to the caller.
     pub async fn run(&self, mut progress: impl FnMut(usize)) -> Result<(), DecommissionError> {
         let bookie = || self.bookie.clone();
         self.check().await?;
@@ -54,7 +54,7 @@ impl Decommission {
         }
     }
 
-    /// Whether waiting makes sense.
+    /// Checks the preconditions: the bookie is stopped, auto-recovery is enabled, and an auditor is elected.
     pub async fn check(&self) -> Result<(), DecommissionError> {
         if self.catalog.registered().await?.presence(&self.bookie) != Presence::Gone {
             return Err(DecommissionError::Runs { bookie: self.bookie.clone() });

@@ -1,4 +1,4 @@
-//! Which entries a bookie should hold, and what it takes to have every entry on enough bookies again.
+//! Determines which entries each bookie of a ledger should hold, and which repairs restore all replicas.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,15 @@ use ledger::Quorums;
 #[cfg(test)]
 mod tests;
 
-/// A place in a ledger: a position in the ensemble of a segment that nobody adds to any more.
+/// Identifies a fragment of a ledger: one position in the ensemble of a segment that receives no more entries.
 ///
-/// The last segment of a ledger that is not closed has no places: its bookies are its writer's business, or its recovery's.
+/// The last segment of a ledger that is not closed has no fragments, because its writer or its recovery is responsible
+/// for its bookies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Place {
-    /// Of the segment, counted from 0.
+    /// The index of the segment.
     pub segment: usize,
-    /// In its ensemble, counted from 0.
+    /// The index in the segment's ensemble.
     pub position: usize,
 }
 
@@ -24,49 +25,50 @@ pub struct Place {
 pub enum Presence {
     Writable,
     ReadOnly,
-    /// In neither list.
+    /// The bookie is not registered.
     Gone,
 }
 
-/// What a bookie that is registered said about the first and the last entry that it should hold at a place.
+/// The result of reading the first and last entry of a fragment from its registered bookie.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Probe {
-    /// Both are there and as their writer wrote them.
+    /// The bookie holds both entries intact.
     Holds,
-    /// It proved that it does not have one of them.
+    /// The bookie proved that it lacks one of the entries.
     Lacks,
-    /// It had one of them, and no longer has it as it was.
+    /// The bookie had one of the entries, but it is now corrupt or lost.
     Damaged,
-    /// Neither way: it did not answer, or could not tell.
+    /// The bookie did not answer, or its answer proves nothing.
     Unknown,
 }
 
-/// How a place gets its entries.
+/// How a fragment is repaired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Repair {
-    /// Another bookie takes them, and the place.
+    /// Copy the entries to another bookie, which replaces this one.
     Replace,
-    /// The bookie is there and has lost them: it gets them again.
+    /// Copy the entries back to the same bookie, which is running but has lost them.
     Refill,
 }
 
-/// What is missing of a ledger.
+/// The repairs that a ledger needs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Assessment {
     pub repairs: BTreeMap<Place, Repair>,
-    /// Places of which nobody knows: to be looked at again.
+    /// Fragments whose state is unknown and must be probed again.
     pub uncertain: Vec<Place>,
-    /// The ledger is not closed, and bookies of its last segment are gone: its writer should have replaced them.
+    /// The ledger is not closed, and its last segment has lost bookies that the writer should have replaced.
     pub is_open_without_bookies: bool,
 }
 
 impl Assessment {
+    /// Whether the ledger is known to be fully replicated.
     pub fn is_complete(&self) -> bool {
         self.repairs.is_empty() && self.uncertain.is_empty() && !self.is_open_without_bookies
     }
 }
 
-/// All places of a ledger.
+/// Returns all fragments of a ledger.
 pub fn places(metadata: &LedgerMetadata) -> impl Iterator<Item = Place> + '_ {
     let finished = match metadata.state {
         LedgerState::Closed { .. } => metadata.segments.len(),
@@ -76,11 +78,13 @@ pub fn places(metadata: &LedgerMetadata) -> impl Iterator<Item = Place> + '_ {
     (0..finished).flat_map(move |segment| (0..positions).map(move |position| Place { segment, position }))
 }
 
+/// Returns the bookie that the metadata assigns to a fragment.
 pub fn bookie_at(metadata: &LedgerMetadata, place: Place) -> &BookieId {
     &metadata.segments[place.segment].bookies[place.position]
 }
 
-/// The entries of a segment, as far as it is known where it ends: none where somebody still adds.
+/// Returns the entry ids of a segment. The result is empty for the last segment of a ledger that is not closed, whose
+/// end is unknown.
 pub fn entries_of(
     metadata: &LedgerMetadata,
     segment: usize,
@@ -94,7 +98,7 @@ pub fn entries_of(
     (first.0..end.0).map(EntryId)
 }
 
-/// The entries that the bookie at a place should hold, ascending.
+/// Returns the entries of a fragment in ascending order.
 pub fn entries_at(metadata: &LedgerMetadata, place: Place) -> impl DoubleEndedIterator<Item = EntryId> + Clone + use<> {
     let quorums = Quorums::of(metadata);
     let is_there = move |entry: &EntryId| {
@@ -103,14 +107,15 @@ pub fn entries_at(metadata: &LedgerMetadata, place: Place) -> impl DoubleEndedIt
     entries_of(metadata, place.segment).filter(is_there)
 }
 
-/// The first and the last of them; `None`: the bookie need not hold anything.
+/// Returns the first and last entry of a fragment, or `None` if it is empty.
 pub fn edges_at(metadata: &LedgerMetadata, place: Place) -> Option<(EntryId, EntryId)> {
     let mut entries = entries_at(metadata, place);
     let first = entries.next()?;
     Some((first, entries.next_back().unwrap_or(first)))
 }
 
-/// What is missing, as far as the bookies that are there told in `probes`; a place without a probe counts as in order.
+/// Determines the repairs from the bookies' registrations and from `probes`. A fragment on a registered bookie without
+/// a probe counts as intact.
 pub fn assess(
     metadata: &LedgerMetadata,
     presence: impl Fn(&BookieId) -> Presence,
@@ -124,7 +129,7 @@ pub fn assess(
             (Presence::Writable | Presence::ReadOnly, Probe::Holds) => continue,
             (Presence::Writable, Probe::Lacks) => Repair::Refill,
             (Presence::ReadOnly, Probe::Lacks) => Repair::Replace,
-            // What it has is not overwritten: a copy elsewhere is certain.
+            // Corrupt data is not overwritten; a copy on another bookie is certain to be good.
             (Presence::Writable | Presence::ReadOnly, Probe::Damaged) => Repair::Replace,
             (Presence::Writable | Presence::ReadOnly, Probe::Unknown) => {
                 found.uncertain.push(place);
@@ -140,7 +145,7 @@ pub fn assess(
     found
 }
 
-/// A bookie that takes over from another one, in one segment.
+/// The replacement of one bookie by another in one segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Takeover {
     pub segment_at: EntryId,
@@ -149,7 +154,8 @@ pub struct Takeover {
     pub to: BookieId,
 }
 
-/// The metadata after takeovers; `None`: it has changed so that they make no sense any more.
+/// Applies the takeovers to a copy of the metadata. Returns `None` if the metadata has changed so that they no longer
+/// apply.
 pub fn with_takeovers(metadata: &LedgerMetadata, takeovers: &[Takeover]) -> Option<LedgerMetadata> {
     let mut changed = metadata.clone();
     for Takeover { segment_at, position, from, to } in takeovers {

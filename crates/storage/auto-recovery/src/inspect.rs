@@ -1,4 +1,5 @@
-//! Asks the bookies of a ledger whether they hold what they should: the first and the last entry at each place, as the original does.
+//! Checks that the bookies of a ledger hold their fragments by reading the first and last entry of each, as BookKeeper
+//! does.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +11,16 @@ use crate::bookies::Bookies;
 use crate::catalog::Registered;
 use crate::fragments::{Assessment, Place, Presence, Probe, assess, bookie_at, edges_at, places};
 
-/// Places that are looked at at once.
+/// Number of fragments that are probed concurrently.
 const PLACES_AT_ONCE: usize = 16;
 
-/// The largest entry that is expected, in bytes: for the bookkeeping of reads under way, larger ones get through.
+/// The largest expected entry in bytes. It is used only to budget reads in flight; larger entries can still be read.
 pub(crate) const ENTRY_BYTES: usize = 5 << 20;
 
-/// How entries of a ledger are verified.
+/// Verifies the ids and digests of a ledger's entries.
 pub(crate) struct Verifier {
     ledger: LedgerId,
-    /// `None`: metadata of version 1 do not tell which digest the ledger has; then only ids are compared.
+    /// `None` for version 1 metadata, which does not name the digest type. Only the ids are checked then.
     digester: Option<Digester>,
 }
 
@@ -38,7 +39,7 @@ impl Verifier {
     }
 }
 
-/// What is missing of the ledger, by what its bookies say.
+/// Probes the ledger's registered bookies and returns the repairs that it needs.
 pub async fn inspect(
     bookies: &dyn Bookies,
     ledger: LedgerId,
@@ -69,12 +70,12 @@ async fn probe(bookies: &dyn Bookies, verifier: &Verifier, metadata: &LedgerMeta
     Probe::Holds
 }
 
-/// `answer`: whether the entry that came, if one came, is the right one.
+/// Classifies a read. `answer` says whether the returned entry, if any, passed verification.
 fn judge(answer: Result<Option<bool>, BookieError>) -> Probe {
     match answer {
         Ok(Some(true)) => Probe::Holds,
         Ok(Some(false)) => Probe::Damaged,
-        // Against the contract, hence no proof of anything.
+        // An empty result breaks the contract of `read`, so it proves nothing.
         Ok(None) => Probe::Unknown,
         Err(error) if error.proves_absence() => Probe::Lacks,
         Err(error) if error.is_loss() => Probe::Damaged,

@@ -1,4 +1,4 @@
-//! Who replicates which ledger: locks in the metadata store, as one of their holders sees them.
+//! Per-ledger replication locks in the metadata store, from the view of one holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,34 +11,35 @@ use crate::nodes::{NodeError, UnderReplication, failed};
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// The locks of one holder. Each lasts until it is given back, or as long as the metadata session.
+/// The locks of one holder. Each lock lasts until it is released or the metadata session ends.
 ///
-/// Invariant: a lock that the store made without saying so is found again, by the token in it: it would keep everybody from its
+/// Invariant: a lock that was created with an unknown outcome is found again by its token. Otherwise it would block its
 /// ledger until the session ends.
 pub struct Locks {
     nodes: UnderReplication,
     host: String,
-    /// Tells this holder's locks from those of others, also of the same host and session.
+    /// Distinguishes this holder's locks from those of other holders, even on the same host and session.
     token: u64,
-    /// With the version of the ledger's mark when the lock was taken: a mark that has changed since is about something else, too.
-    /// `None`: it was taken whether there is a mark or not.
+    /// The held locks, each with the version of the ledger's marker when it was locked. A marker that has changed since
+    /// then reports a further problem. `None` if the lock was taken regardless of any marker.
     held: BTreeMap<LedgerId, Option<i64>>,
-    /// Ledgers that may be locked by us: the store did not say what became of the attempt.
+    /// Ledgers that this holder may have locked, because the attempt had an unknown outcome.
     in_doubt: BTreeSet<LedgerId>,
 }
 
 impl Locks {
-    /// `host`: what the locks show to people. `token`: different for each holder.
+    /// `host` is stored in the locks for operators to see. `token` must be unique to each holder.
     pub fn new(nodes: UnderReplication, host: String, token: u64) -> Locks {
         Locks { nodes, host, token, held: BTreeMap::new(), in_doubt: BTreeSet::new() }
     }
 
-    /// Ledgers with a mark that nobody works on, ascending; also such whose mark is just gone.
+    /// Returns the marked ledgers that are not locked, in ascending order. It may include ledgers whose marker was just
+    /// removed.
     pub async fn waiting(&self) -> Result<Vec<LedgerId>, NodeError> {
         let locks = self.nodes.children(&self.nodes.paths().locks()).await?;
         let mut locked: BTreeSet<LedgerId> =
             locks.iter().filter_map(|name| UnderReplicationPaths::parse_name(name)).collect();
-        // If these are ours, nobody else can work on them.
+        // If this holder has locked these, no other worker can take them, so they must be retried here.
         locked.retain(|ledger| !self.in_doubt.contains(ledger));
         let mut marked = self.nodes.marked().await?;
         marked.retain(|ledger| !locked.contains(ledger));
@@ -46,7 +47,7 @@ impl Locks {
         Ok(marked)
     }
 
-    /// Takes the right to replicate a marked ledger; `false`: somebody has it, or the ledger is not marked any more.
+    /// Locks a marked ledger. Returns `false` if it is already locked or no longer marked.
     pub async fn take(&mut self, ledger: LedgerId) -> Result<bool, NodeError> {
         let Some((_, version)) = self.nodes.mark_of(ledger).await? else {
             if self.in_doubt.contains(&ledger) {
@@ -57,7 +58,7 @@ impl Locks {
         self.lock(ledger, Some(version)).await
     }
 
-    /// The same for a ledger that need not be marked; `false`: somebody has it.
+    /// Locks a ledger whether or not it is marked. Returns `false` if it is already locked.
     pub async fn claim(&mut self, ledger: LedgerId) -> Result<bool, NodeError> {
         self.lock(ledger, None).await
     }
@@ -67,7 +68,7 @@ impl Locks {
         let value = encode_lock(&self.host, self.token);
         match self.nodes.store.create(&path, value, CreateMode::Ephemeral).await {
             Ok(_) => {}
-            // An attempt of before may have got through after all.
+            // An earlier attempt with an unknown outcome may have succeeded.
             Err(error) if error.is_bad_version() => {
                 if !self.in_doubt.contains(&ledger) || !self.is_ours(ledger).await? {
                     return Ok(false);
@@ -86,17 +87,17 @@ impl Locks {
         Ok(true)
     }
 
-    /// Whether the ledger's lock is there and this holder's. One that was taken may have gone with its session.
+    /// Whether the ledger's lock exists and belongs to this holder. A lock may have disappeared with its session.
     pub async fn is_ours(&self, ledger: LedgerId) -> Result<bool, NodeError> {
         let path = self.nodes.paths().lock(ledger);
         let node = self.nodes.store.get(&path).await.map_err(failed("read", &path))?;
         Ok(node.is_some_and(|node| node.stat.mine && lock_token(&node.value) == Some(self.token)))
     }
 
-    /// Nothing is missing any more: takes the mark away, unless it has changed since the lock was taken, and gives the lock back.
+    /// Completes a repair: removes the marker, unless it has changed since the lock was taken, and releases the lock.
     ///
     /// # Errors
-    /// The lock is still held, as far as this holder knows.
+    /// After an error, this holder still considers the lock held.
     pub async fn finish(&mut self, ledger: LedgerId) -> Result<(), NodeError> {
         if let Some(Some(version)) = self.held.get(&ledger) {
             self.nodes.unmark(ledger, *version).await?;
@@ -104,10 +105,8 @@ impl Locks {
         self.release(ledger).await
     }
 
-    /// Gives a lock back; the mark stays. One that went away with its session, or is another's by now, is left alone.
-    ///
-    /// # Errors
-    /// As for [`Locks::finish`].
+    /// Releases a lock and keeps the marker. A lock that disappeared with its session or now belongs to another holder
+    /// is left alone.
     pub async fn release(&mut self, ledger: LedgerId) -> Result<(), NodeError> {
         if self.is_ours(ledger).await? {
             self.nodes.delete_if_there(&self.nodes.paths().lock(ledger)).await?;
@@ -117,10 +116,10 @@ impl Locks {
         Ok(())
     }
 
-    /// Gives back whatever is, or may be, this holder's.
+    /// Releases all locks that this holder has or may have.
     ///
     /// # Errors
-    /// The first one; the other locks were given back nevertheless.
+    /// Returns the first error, after trying to release all other locks.
     pub async fn release_all(&mut self) -> Result<(), NodeError> {
         let all: BTreeSet<LedgerId> = self.held.keys().chain(&self.in_doubt).copied().collect();
         let mut result = Ok(());

@@ -1,4 +1,4 @@
-//! What auto-recovery keeps in the metadata store: which ledgers lack replicas, who works on them, and its switches.
+//! The state of auto-recovery in the metadata store: under-replication markers, lock holders and cluster-wide settings.
 
 use std::sync::Arc;
 
@@ -11,34 +11,36 @@ use metadata::{Expected, MetadataError, MetadataStore};
 
 use crate::auditor::Check;
 
-/// How often a mark that others change at the same time is tried again. Each loss is somebody's progress, so this is plenty.
+/// Maximum attempts of a contended marker update. Every lost attempt means that another client made progress, so this
+/// is plenty.
 const MAX_TRIES: usize = 32;
 
-/// The nodes of one cluster. Cheap to clone.
+/// Access to the auto-recovery nodes of one cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct UnderReplication {
     pub(crate) store: Arc<dyn MetadataStore>,
     paths: UnderReplicationPaths,
 }
 
-/// Why the nodes did not tell or take something.
+/// Why an auto-recovery node could not be read or written.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum NodeError {
     #[error("cannot {doing} `{path}`")]
     Metadata { doing: &'static str, path: String, source: MetadataError },
-    #[error("cannot understand `{path}`")]
+    #[error("cannot parse the auto-recovery node `{path}`")]
     Bad { path: String, source: UnderReplicationError },
-    #[error("cannot understand `{path}`: expected `urL` and a ledger id")]
+    #[error("unexpected node name `{path}`: expected `urL` and a ledger id")]
     BadName { path: String },
     #[error("`{path}` says `{}`: expected `{}`", found.escape_debug(), UNDER_REPLICATION_LAYOUT.escape_debug())]
     OtherLayout { path: String, found: String },
     #[error("`{path}` holds `{}`: expected a whole number of seconds", found.escape_debug())]
     BadDelay { path: String, found: String },
-    #[error("too many others change `{path}` at the same time")]
+    #[error("too many concurrent updates of `{path}`")]
     Contended { path: String },
 }
 
 impl UnderReplication {
+    /// Creates the accessor without contacting the store. [`Self::prepare`] creates the nodes.
     pub fn new(store: Arc<dyn MetadataStore>, root: &LedgersRoot) -> Self {
         Self { store, paths: UnderReplicationPaths::new(root) }
     }
@@ -47,10 +49,11 @@ impl UnderReplication {
         &self.paths
     }
 
-    /// Creates what every daemon expects to be there.
+    /// Creates the nodes that every daemon expects, if they are missing.
     ///
     /// # Errors
-    /// [`NodeError::OtherLayout`]: the marks of this cluster lie in another way, so nobody here may touch them.
+    /// [`NodeError::OtherLayout`]: the cluster stores its markers in an unsupported layout, so they must not be
+    /// touched.
     pub async fn prepare(&self) -> Result<(), NodeError> {
         let layout = self.paths.layout();
         let value = Bytes::from_static(UNDER_REPLICATION_LAYOUT.as_bytes());
@@ -65,10 +68,10 @@ impl UnderReplication {
         Ok(())
     }
 
-    /// All marks, ascending.
+    /// Lists all under-replication markers in ascending order of ledger id.
     ///
     /// # Errors
-    /// Also when there is a single node among them that is no mark.
+    /// Also fails if any node among them is not a valid marker.
     pub async fn list(&self) -> Result<Vec<(LedgerId, UnderReplicated)>, NodeError> {
         let mut found = Vec::new();
         for path in self.below(self.directories().await?).await? {
@@ -76,7 +79,7 @@ impl UnderReplication {
             let Some(ledger) = UnderReplicationPaths::parse_name(name) else {
                 return Err(NodeError::BadName { path });
             };
-            // Replicated since it was listed, if there is nothing.
+            // If the marker is gone, the ledger was replicated after it was listed.
             if let Some((mark, _)) = self.mark_of(ledger).await? {
                 found.push((ledger, mark));
             }
@@ -85,9 +88,9 @@ impl UnderReplication {
         Ok(found)
     }
 
-    /// Says that these bookies lack entries of the ledger; what was said before stays. Idempotent.
+    /// Marks the ledger as under-replicated and adds `missing` to the bookies in its marker. Idempotent.
     ///
-    /// `now_ms`: since 1970; `None` leaves the time out, for readers of before BookKeeper 4.10.
+    /// `now_ms` is the time in milliseconds since 1970. `None` omits it, for readers older than BookKeeper 4.10.
     pub async fn mark(&self, ledger: LedgerId, missing: &[BookieId], now_ms: Option<i64>) -> Result<(), NodeError> {
         let path = self.paths.ledger(ledger);
         for _ in 0..MAX_TRIES {
@@ -104,7 +107,7 @@ impl UnderReplication {
             mark.noticed_ms = now_ms.or(mark.noticed_ms);
             match self.store.put(&path, mark.encode(), expected).await {
                 Ok(_) => return Ok(()),
-                // Another auditor, or the worker that is done with it; or the answer got lost: a look tells.
+                // Another auditor or a worker changed the marker, or the response was lost. Read it again.
                 Err(error) if error.is_bad_version() || error.is_not_found() || error.is_outcome_unknown() => {}
                 Err(source) => return Err(NodeError::Metadata { doing: "write", path, source }),
             }
@@ -112,14 +115,14 @@ impl UnderReplication {
         Err(NodeError::Contended { path })
     }
 
-    /// Whether the ledger's lock is there and our session's.
+    /// Whether the ledger's lock exists and belongs to this session.
     pub async fn holds(&self, ledger: LedgerId) -> Result<bool, NodeError> {
         let path = self.paths.lock(ledger);
         let node = self.store.get(&path).await.map_err(failed("read", &path))?;
         Ok(node.is_some_and(|node| node.stat.mine))
     }
 
-    /// Takes a mark away, unless it has changed since this version: then there is something else to do.
+    /// Removes a marker unless it has changed since `version`, in which case more work is needed.
     pub(crate) async fn unmark(&self, ledger: LedgerId, version: i64) -> Result<(), NodeError> {
         let path = self.paths.ledger(ledger);
         match self.store.delete(&path, Expected::Version(version)).await {
@@ -129,7 +132,7 @@ impl UnderReplication {
         }
     }
 
-    /// Who replicates the ledger at the moment.
+    /// Returns the worker that holds the ledger's lock.
     pub async fn worker_of(&self, ledger: LedgerId) -> Result<Option<String>, NodeError> {
         self.holder(&self.paths.lock(ledger)).await
     }
@@ -147,19 +150,20 @@ impl UnderReplication {
         Ok(leader.map(|text| text.trim().trim_matches('"').to_owned()).filter(|id| !id.is_empty()))
     }
 
-    /// Whether auto-recovery may work in this cluster.
+    /// Whether auto-recovery is enabled for the cluster.
     pub async fn is_enabled(&self) -> Result<bool, NodeError> {
         let path = self.paths.disable();
         Ok(!self.store.exists(&path).await.map_err(failed("read", &path))?)
     }
 
-    /// Lets auto-recovery work, or stops it, in the whole cluster. Idempotent.
+    /// Enables or disables auto-recovery for the whole cluster. Idempotent.
     pub async fn set_enabled(&self, enabled: bool) -> Result<(), NodeError> {
         let path = self.paths.disable();
         if enabled { self.delete_if_there(&path).await } else { self.create_unless_there(&path, Bytes::new()).await }
     }
 
-    /// Seconds that a bookie may be gone before its ledgers are marked; `None`: nobody has said it yet.
+    /// Returns how many seconds a bookie may be missing before its ledgers are marked, or `None` if the delay was never
+    /// set.
     pub async fn lost_bookie_recovery_delay(&self) -> Result<Option<u32>, NodeError> {
         let path = self.paths.lost_bookie_recovery_delay();
         let Some(text) = self.read_text(&path).await? else { return Ok(None) };
@@ -167,14 +171,14 @@ impl UnderReplication {
         seconds.map(Some).map_err(|_| NodeError::BadDelay { path, found: text })
     }
 
-    /// Writes the delay. The same value again asks the auditor for an audit at once.
+    /// Writes the recovery delay. Writing the same value again triggers an immediate audit.
     pub async fn set_lost_bookie_recovery_delay(&self, seconds: u32) -> Result<(), NodeError> {
         let path = self.paths.lost_bookie_recovery_delay();
         let put = self.store.put(&path, Bytes::from(seconds.to_string()), Expected::Any).await;
         put.map(drop).map_err(failed("write", &path))
     }
 
-    /// The delay that is in force, which is `seconds` if nobody has said another one.
+    /// Sets the recovery delay to `seconds` unless it is already set, and returns the effective value.
     pub async fn init_lost_bookie_recovery_delay(&self, seconds: u32) -> Result<u32, NodeError> {
         let path = self.paths.lost_bookie_recovery_delay();
         self.create_unless_there(&path, Bytes::from(seconds.to_string())).await?;
@@ -187,7 +191,7 @@ impl UnderReplication {
         self.set_lost_bookie_recovery_delay(seconds).await
     }
 
-    /// When all ledgers were last checked in this way, in milliseconds since 1970.
+    /// Returns when this check last ran, in milliseconds since 1970.
     pub async fn checked_ms(&self, check: Check) -> Result<Option<u64>, NodeError> {
         let path = self.check_time(check);
         let node = self.store.get(&path).await.map_err(failed("read", &path))?;
@@ -195,6 +199,7 @@ impl UnderReplication {
         node.map(|node| decode(node.value)).transpose()
     }
 
+    /// Records when this check last ran, in milliseconds since 1970.
     pub async fn set_checked_ms(&self, check: Check, ms: u64) -> Result<(), NodeError> {
         let path = self.check_time(check);
         let put = self.store.put(&path, encode_check_time(ms), Expected::Any).await;
@@ -209,13 +214,13 @@ impl UnderReplication {
         }
     }
 
-    /// Whether it is known that something of the ledger is missing.
+    /// Whether the ledger is marked as under-replicated.
     pub async fn is_marked(&self, ledger: LedgerId) -> Result<bool, NodeError> {
         let path = self.paths.ledger(ledger);
         self.store.exists(&path).await.map_err(failed("read", &path))
     }
 
-    /// The mark of a ledger, and its version.
+    /// Reads a ledger's marker and its version.
     pub(crate) async fn mark_of(&self, ledger: LedgerId) -> Result<Option<(UnderReplicated, i64)>, NodeError> {
         let path = self.paths.ledger(ledger);
         let Some(node) = self.store.get(&path).await.map_err(failed("read", &path))? else { return Ok(None) };
@@ -223,14 +228,15 @@ impl UnderReplication {
         Ok(Some((mark, node.stat.version)))
     }
 
-    /// Ledgers that are marked, or were until just now. As each mark has a directory of its own, whose path has the ledger's id in it,
-    /// there is one list to ask for, not one for each mark.
+    /// Lists the ledgers that are marked, or were until just now. Each marker has its own directory, whose path
+    /// contains the ledger id, so no request per marker is needed.
     pub(crate) async fn marked(&self) -> Result<Vec<LedgerId>, NodeError> {
         let directories = self.directories().await?;
         Ok(directories.iter().filter_map(|directory| self.paths.parse_directory(directory)).collect())
     }
 
-    /// The directories of all marks: four levels, for the four 16-bit parts of the id. Each goes with its mark.
+    /// Lists the directories of all markers: four levels, for the four 16-bit parts of the ledger id. A directory is
+    /// deleted with its marker.
     async fn directories(&self) -> Result<Vec<String>, NodeError> {
         let mut paths = vec![self.paths.ledgers()];
         for _ in 0..4 {
@@ -256,7 +262,7 @@ impl UnderReplication {
             match self.store.delete(path, Expected::Any).await {
                 Ok(()) => {}
                 Err(error) if error.is_not_found() => {}
-                // Another ledger's mark lies below.
+                // The directory still holds another ledger's marker.
                 Err(MetadataError::NotEmpty { .. }) => return Ok(()),
                 Err(error) => return Err(failed("delete", path)(error)),
             }
@@ -295,7 +301,7 @@ impl UnderReplication {
     }
 }
 
-/// For [`Result::map_err`]: says what was tried on which node.
+/// Returns a function for [`Result::map_err`] that adds the operation and the node's path to an error.
 pub(crate) fn failed(doing: &'static str, path: &str) -> impl FnOnce(MetadataError) -> NodeError {
     move |source| NodeError::Metadata { doing, path: path.to_owned(), source }
 }
@@ -323,11 +329,11 @@ mod tests {
         let path = "/ledgers/underreplication/ledgers/0000/0000/0000/000c/urL0000000012";
         let value = async || store.get(path).await.unwrap().map(|node| node.value);
         assert_eq!(value().await.unwrap(), "replica: \"a:1\"\nctime: 5\n");
-        // What is known already changes nothing, not even the time.
+        // Marking the same bookie again changes nothing, not even the time.
         nodes.mark(ledger, &["a:1".into()], Some(6)).await.unwrap();
         assert_eq!(value().await.unwrap(), "replica: \"a:1\"\nctime: 5\n");
 
-        // Marked anew while it is worked on: the mark survives.
+        // A marker that is updated during a repair survives that repair.
         let (_, version) = nodes.mark_of(ledger).await.unwrap().unwrap();
         nodes.mark(ledger, &["b:1".into()], Some(7)).await.unwrap();
         nodes.unmark(ledger, version).await.unwrap();
@@ -335,7 +341,7 @@ mod tests {
 
         nodes.unmark(ledger, version + 1).await.unwrap();
         assert_eq!(value().await, None);
-        // Its own directory is gone, the one it shared is not.
+        // The marker's own directory is gone, but the shared parent remains.
         assert!(!store.exists("/ledgers/underreplication/ledgers/0000/0000/0000/000c").await.unwrap());
         assert_eq!(nodes.list().await.unwrap().len(), 1);
         nodes.unmark(other, 0).await.unwrap();

@@ -1,4 +1,4 @@
-//! Which entries of a ledger lack replicas, by the lists of entries that its bookies gave.
+//! Finds the entries of a ledger that lack replicas, from the entry lists of its bookies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,22 @@ use ledger::Quorums;
 
 use crate::fragments::entries_of;
 
-/// What a ledger lacks.
+/// A summary of the replicas that a ledger lacks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Gap {
     /// How many entries lack a replica.
     pub entries: u64,
-    /// The first one of those with the fewest replicas, and how many it has.
+    /// The first of the entries with the fewest replicas. `replicas` is how many it has.
     pub worst: EntryId,
     pub replicas: usize,
-    /// Who should have more entries.
+    /// The bookies that lack entries.
     pub bookies: BTreeSet<BookieId>,
 }
 
-/// Compares what bookies hold with what they should. `None`: nothing is missing, as far as they told.
+/// Compares what the bookies hold with what they should hold. Returns `None` if their lists show nothing missing.
 ///
-/// `held`: the lists, by bookie. A bookie without one counts as holding everything: that it did not tell proves nothing.
+/// `held` has the entry list of each bookie. A bookie without a list counts as holding everything, because a missing
+/// list proves nothing.
 pub fn gap(quorums: Quorums, metadata: &LedgerMetadata, held: &BTreeMap<BookieId, Availability>) -> Option<Gap> {
     let mut found: Option<Gap> = None;
     for (at, segment) in metadata.segments.iter().enumerate() {
@@ -56,8 +57,8 @@ mod tests {
 
     use super::*;
 
-    /// A closed ledger of ten entries over bookies a, b, c; from entry 6 on over a, b, d. `lists`: `b:0-3,5`, and who is not in it does
-    /// not tell.
+    /// Checks a closed ledger of ten entries on bookies a, b, c, and from entry 6 on a, b, d. `lists` has the form
+    /// `b:0-3,5`; a bookie that is omitted returned no list.
     fn check(quorums: (u32, u32), lists: &str, expected: Option<(u64, i64, usize, &str)>) {
         let segment = |first_entry: i64, names: &str| Segment {
             first_entry: EntryId(first_entry),
@@ -99,7 +100,7 @@ mod tests {
         check((3, 2), "", None);
         check((3, 2), "a:0-9 b:0-3,5-9 c:0-5 d:6-9", Some((1, 4, 2, "b")));
         check((3, 2), "a:0-9 b:0-3,5-9 c: d:6-9", Some((6, 4, 1, "bc")));
-        // Only those that told count as lacking something.
+        // Only bookies that returned a list can count as lacking entries.
         check((3, 2), "a: b:", Some((10, 0, 1, "ab")));
         check((3, 2), "a: b: c: d:", Some((10, 0, 0, "abcd")));
         // Entry 4 belongs to b and c; a need not have it.

@@ -1,4 +1,4 @@
-//! Which bookies replicas go to, so that the copies of an entry stay in several racks or regions: as for new ledgers.
+//! Chooses the bookies that receive replicas, by the same rack and region policy as for new ledgers.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use rand::Rng;
 
 use crate::fragments::Place;
 
-/// Where the bookies of a cluster stand, and how far apart those of an entry should.
+/// A cluster's rack configuration and placement policy.
 #[derive(Clone, Copy, Debug)]
 pub struct Sites<'a> {
     pub policy: &'a Policy,
@@ -17,8 +17,8 @@ pub struct Sites<'a> {
 }
 
 impl Sites<'_> {
-    /// How well the worst segment of a ledger is spread. Where a bookie stands that is gone counts, too: that it is gone is
-    /// looked after anyway. (The original leaves it out, and takes every ledger of a lost bookie for badly placed.)
+    /// Rates a ledger by its worst segment. The location of a lost bookie counts too, because the loss is repaired
+    /// separately. (BookKeeper omits it, and so reports every ledger of a lost bookie as badly placed.)
     pub fn adherence(&self, quorums: Quorums, metadata: &LedgerMetadata) -> Adherence {
         let of_segment = |segment: &Segment| {
             let at: Vec<&Location> = segment.bookies.iter().map(|bookie| self.at(bookie)).collect();
@@ -27,7 +27,8 @@ impl Sites<'_> {
         metadata.segments.iter().map(of_segment).min().unwrap_or(Adherence::Strictly)
     }
 
-    /// Those of `writable` that a ledger may lie on: of its secondary groups only if the primary ones cannot fill an ensemble.
+    /// Returns the `writable` bookies in the ledger's isolation groups. Secondary groups are included only if the
+    /// primary groups cannot fill an ensemble.
     pub fn admitted(&self, metadata: &LedgerMetadata, writable: &BTreeSet<BookieId>) -> BTreeSet<BookieId> {
         let Some(Groups { primary, secondary }) = Groups::of(&metadata.custom) else { return writable.clone() };
         let within = |groups: &BTreeSet<String>| -> BTreeSet<BookieId> {
@@ -37,8 +38,8 @@ impl Sites<'_> {
         if first.len() >= metadata.ensemble_size as usize { first } else { within(&(&primary | &secondary)) }
     }
 
-    /// Bookies that take over positions of an ensemble, none of which is in it: one for each, in order. If there are too few, the
-    /// last positions get none.
+    /// Chooses a replacement bookie from outside the ensemble for each of `positions`, in order. If there are too few
+    /// bookies, the last positions get none.
     pub fn successors(
         &self,
         quorums: Quorums,
@@ -55,8 +56,8 @@ impl Sites<'_> {
         placed.map(|placed| placed.bookies).unwrap_or_default()
     }
 
-    /// The fewest moves found after which every segment of a ledger is spread as the policy asks for; none for those that are
-    /// already, or cannot be.
+    /// Returns the fewest moves found that make each segment adhere to the policy. Segments that already adhere, or
+    /// cannot, get no moves.
     pub fn moves(
         &self,
         quorums: Quorums,
@@ -83,7 +84,7 @@ impl Sites<'_> {
         ensemble.iter().map(|bookie| (bookie, self.at(bookie))).collect()
     }
 
-    /// Whoever may take entries and has none of the segment: also a bookie that is to be replaced does not come back.
+    /// Returns the writable bookies outside the ensemble, so that a bookie being replaced is not chosen again.
     fn free<'b>(&'b self, ensemble: &[BookieId], writable: &'b BTreeSet<BookieId>) -> Vec<Candidate<'b>> {
         let free = writable.iter().filter(|bookie| !ensemble.contains(bookie));
         free.map(|bookie| Candidate { bookie, at: self.at(bookie), is_quarantined: false }).collect()
@@ -122,7 +123,7 @@ mod tests {
         assert_eq!(sites.admitted(&metadata, &ids("p1 s1 x1")), ids("p1 s1"));
     }
 
-    /// Bookies are named after their racks: `a1` and `a2` stand in `/a`, `-1` where nobody has said.
+    /// Bookies are named after their racks: `a1` and `a2` are in `/a`, and `-1` has no configured rack.
     fn check(ensemble: &str, positions: &[usize], writable: &str, expected: &[&str]) {
         let ids = |names: &str| names.split_whitespace().map(BookieId::from).collect::<Vec<_>>();
         let (ensemble, writable) = (ids(ensemble), ids(writable));
@@ -145,14 +146,14 @@ mod tests {
 
     #[test]
     fn who_takes_over() {
-        // At best in the same rack, else in one that the others are not in.
+        // The same rack is preferred, then a rack that the other bookies are not in.
         check("a1 b1", &[1], "a1 a2 b2 c1", &["b2"]);
         check("a1 b1", &[1], "a1 a2 c1 d1", &["c1", "d1"]);
         check("a1 b1", &[1], "a1 a2", &["a2"]);
         check("a1 b1 c1", &[0, 2], "b1 a2 c2", &["a2 c2"]);
-        // Nobody stands in an ensemble twice, or comes back to it.
+        // No bookie appears in an ensemble twice or replaces itself.
         check("a1 b1", &[1], "a1 b1", &[""]);
-        // Some are better than none.
+        // A partial replacement is better than none.
         check("a1 b1 c1", &[0, 2], "b1 a2", &["a2"]);
         check("-1 -2", &[0], "-2 -3 -4", &["-3", "-4"]);
     }

@@ -1,63 +1,66 @@
-//! What auto-recovery counts.
+//! The counters and gauges of auto-recovery.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Since the process began, unless said otherwise.
+/// The statistics of one daemon. Counters are totals since the process started, unless noted otherwise.
 #[derive(Debug, Default)]
 pub struct Stats {
     pub auditor: AuditorStats,
     pub worker: WorkerStats,
 }
 
+/// The statistics of the auditor.
 #[derive(Debug, Default)]
 pub struct AuditorStats {
     /// 1 while this process is the cluster's auditor.
     pub is_auditor: AtomicU64,
-    /// Marks that the auditor made.
+    /// Number of times that the auditor marked a ledger as under-replicated.
     pub under_replicated: AtomicU64,
-    /// Absences of bookies that were, and at the moment are, waited out.
+    /// Number of bookie absences for which the recovery delay was applied. `delayed_now` counts those that are still
+    /// waiting.
     pub delayed: AtomicU64,
     pub delayed_now: AtomicU64,
-    /// Ledgers whose entries were looked for by checks of all ledgers.
+    /// Number of ledgers probed by the periodic fragment check.
     pub ledgers_checked: AtomicU64,
-    /// Looks at which bookies the ledgers name.
+    /// Scans of which bookies the ledgers use.
     pub indexing: Timed,
-    /// Marking the ledgers of lost bookies.
+    /// Runs that mark the ledgers of lost bookies.
     pub publishing: Timed,
-    /// Checks of all ledgers, each of its own kind.
+    /// Periodic fragment checks of all ledgers. The other two kinds of checks have their own fields.
     pub checks: Timed,
     pub placement_checks: Timed,
     pub replicas_checks: Timed,
-    /// Closed ledgers whose replicas are not as far apart as the placement policy demands, at the last check.
+    /// Closed ledgers that violated the placement policy at the last placement check.
     pub misplaced: AtomicU64,
-    /// Those that reach what it demands, but not all that it would like.
+    /// Closed ledgers that met the policy's minimum but not its desired spread at the last placement check.
     pub softly_placed: AtomicU64,
-    /// Closed ledgers with an entry that has no replica, at the last check of replicas.
+    /// Closed ledgers with an entry that had no replica at the last replica check.
     pub without_replica: AtomicU64,
-    /// Others with an entry that has fewer replicas than its ack quorum.
+    /// Closed ledgers whose worst entry had at least one replica, but fewer than the ack quorum.
     pub below_ack_quorum: AtomicU64,
-    /// Others with an entry that has fewer replicas than its write quorum.
+    /// Closed ledgers whose worst entry had an ack quorum of replicas, but fewer than the write quorum.
     pub below_write_quorum: AtomicU64,
 }
 
+/// The statistics of the replication worker.
 #[derive(Debug, Default)]
 pub struct WorkerStats {
-    /// Ledgers that were worked on; succeeded: nothing is missing any more.
+    /// Attempts to repair a ledger. An attempt succeeds if nothing is missing afterwards.
     pub rereplications: Timed,
     /// Ledgers of which at least one fragment was replicated.
     pub ledgers: AtomicU64,
-    /// Ledgers whose replicas were moved apart, because the placement policy asks for it.
+    /// Ledgers whose replicas were moved to adhere to the placement policy.
     pub moved_apart: AtomicU64,
     pub entries_read: AtomicU64,
     pub bytes_read: AtomicU64,
     pub entries_written: AtomicU64,
     pub bytes_written: AtomicU64,
-    /// Ledgers that could not be replicated and are locked for a while.
+    /// Number of times that a ledger could not be completed and was kept locked for a later attempt.
     pub deferred: AtomicU64,
 }
 
-/// How often something was done, and how long it took.
+/// The count and total duration of an operation, by outcome.
 #[derive(Debug, Default)]
 pub struct Timed {
     pub succeeded: AtomicU64,

@@ -1,4 +1,4 @@
-//! The replication worker: takes marked ledgers, one at a time, and gives every entry enough bookies again.
+//! The replication worker: locks marked ledgers one at a time and restores their missing replicas.
 
 mod candidates;
 mod copy;
@@ -27,37 +27,38 @@ use crate::locks::Locks;
 use crate::nodes::{NodeError, UnderReplication};
 use crate::stats::{Stats, count};
 
-/// Marks are looked for after so long although nobody said that there are new ones.
+/// Interval at which the markers are listed again, in case a watch event was missed.
 const LOOK_AGAIN: Duration = Duration::from_secs(60);
 
-/// The pause after the metadata store failed.
+/// Delay before retrying after a metadata store failure.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// How a worker works.
+/// Settings of the replication worker.
 #[derive(Clone, Debug)]
 pub struct WorkerConfig {
-    /// What its locks say: the name of this host.
+    /// The host name that is stored in this worker's locks.
     pub holder: String,
     pub waits: Waits,
-    /// `rereplicationEntryBatchSize`: entries that are copied at once.
+    /// `rereplicationEntryBatchSize`: the number of entries that are copied in one batch.
     pub batch: usize,
-    /// `replicationRateByBytes`, in bytes a second; `None`: as fast as the bookies take them.
+    /// `replicationRateByBytes`: the rate limit in bytes per second; `None` means unlimited.
     pub bytes_per_second: Option<u64>,
-    /// `ensemblePlacementPolicy` and what belongs to it: how far apart the replicas of an entry stand.
+    /// `ensemblePlacementPolicy` and its related settings: how widely the replicas of an entry are spread.
     pub policy: Policy,
-    /// `repairedPlacementPolicyNotAdheringBookieEnabled`: a closed ledger from which nothing is missing is spread as the policy asks
-    /// for, too. The auditor marks those that it finds.
+    /// `repairedPlacementPolicyNotAdheringBookieEnabled`: also move the replicas of complete, closed ledgers that
+    /// violate the placement policy. The auditor marks such ledgers.
     pub moves_apart: bool,
 }
 
-/// Replicates marked ledgers until it is told to stop. Several workers share the marks of a cluster by locks.
+/// Replicates marked ledgers until it is stopped. The workers of a cluster divide the ledgers among themselves with
+/// locks.
 pub struct Worker {
     store: Arc<dyn MetadataStore>,
     nodes: UnderReplication,
     repairer: Repairer,
     stats: Arc<Stats>,
     deferrals: Deferrals,
-    /// Of the ledger that is worked on, and of those that wait.
+    /// The locks of the ledger being repaired and of the deferred ledgers.
     locks: Locks,
     candidates: Candidates,
     began: Instant,
@@ -71,6 +72,8 @@ enum Next {
 }
 
 impl Worker {
+    /// Creates a worker with a random lock token and its own order of trying ledgers. It does nothing until
+    /// [`Self::run`] is called.
     pub fn new(
         store: Arc<dyn MetadataStore>,
         nodes: UnderReplication,
@@ -85,8 +88,8 @@ impl Worker {
         Worker { store, nodes, repairer, stats, deferrals, locks, candidates, began: Instant::now() }
     }
 
-    /// Works until `stop` says so. A ledger that is being copied is given up half-way: what was copied stays, its mark, too, and
-    /// the locks are given back.
+    /// Works until `stop` is set. A copy in progress is abandoned: the copied entries and the marker remain, and the
+    /// locks are released.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut news = self.store.watch(self.nodes.paths().as_str());
         let mut look_again = tokio::time::interval_at(Instant::now() + LOOK_AGAIN, LOOK_AGAIN);
@@ -95,16 +98,16 @@ impl Worker {
             while let Some(event) = news.try_next() {
                 self.candidates.hear(&event);
             }
-            // Dropping a step half-way loses nothing that is not done again: metadata change only behind complete copies.
+            // Cancelling a step is safe: its work is repeated later, and metadata changes only after a complete copy.
             let next = tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
                 next = self.step() => next.unwrap_or_else(|error| {
-                    warn!(%error, "the replication worker cannot go on now");
+                    warn!(%error, "the replication worker cannot use the metadata store; retrying");
                     Next::Rest(PAUSE)
                 }),
             };
             let Next::Rest(time) = next else { continue };
-            // Any order is right: nothing is lost when a branch is dropped.
+            // Any branch order is correct, because all branches are cancel-safe.
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
                 event = news.next() => match event {
@@ -117,7 +120,7 @@ impl Worker {
             }
         }
         if let Err(error) = self.locks.release_all().await {
-            debug!(%error, "locks of ledgers end with the metadata session");
+            debug!(%error, "cannot release ledger locks; they disappear when the metadata session ends");
         }
     }
 
@@ -139,8 +142,8 @@ impl Worker {
                     return Ok(Next::GoOn);
                 }
                 Ok(false) => {}
-                // One mark that cannot be understood does not keep the others from being worked on.
-                Err(error @ NodeError::Bad { .. }) => warn!(%ledger, %error, "a mark is left alone"),
+                // One malformed marker must not block the other ledgers.
+                Err(error @ NodeError::Bad { .. }) => warn!(%ledger, %error, "skipping a ledger with a malformed under-replication marker"),
                 Err(error) => {
                     self.candidates.add(ledger);
                     return Err(error);
@@ -167,12 +170,13 @@ impl Worker {
         }
     }
 
-    /// The switch counts for what was begun, too; and a lock that went with its session may be another's.
+    /// Whether a deferred repair may continue: auto-recovery may have been disabled, and the lock may have been lost
+    /// with its session.
     async fn may_go_on(&self, ledger: LedgerId) -> Result<bool, NodeError> {
         Ok(self.nodes.is_enabled().await? && self.locks.is_ours(ledger).await?)
     }
 
-    /// A lock that was not given back is tried again later: nobody else can take it.
+    /// Schedules another attempt if releasing a lock failed, because no other worker can take the lock meanwhile.
     fn let_go(&mut self, ledger: LedgerId, given_back: Result<(), NodeError>) -> Result<(), NodeError> {
         if given_back.is_err() {
             self.deferrals.decide(self.began.elapsed(), ledger, Outcome::Incomplete);
@@ -180,7 +184,7 @@ impl Worker {
         given_back
     }
 
-    /// Works on a ledger whose lock is held.
+    /// Repairs a ledger whose lock this worker holds.
     async fn work(&mut self, ledger: LedgerId, may_recover: bool) -> Result<(), NodeError> {
         let began = Instant::now();
         let result = self.repairer.repair(ledger, may_recover).await;
@@ -193,7 +197,7 @@ impl Worker {
                 repaired.outcome
             }
             Err(error) => {
-                warn!(%ledger, error = %Chain(error), "a ledger cannot be replicated now");
+                warn!(%ledger, error = %Chain(error), "cannot re-replicate a ledger; retrying later");
                 Outcome::Incomplete
             }
         };
@@ -234,7 +238,7 @@ mod tests {
         }
     }
 
-    /// A store with marked ledgers, the worker that looks after them, and what it counts.
+    /// A store with marked ledgers, a running worker and its statistics.
     struct World {
         store: Arc<Unanswering>,
         nodes: UnderReplication,
@@ -244,8 +248,8 @@ mod tests {
     }
 
     impl World {
-        /// `metadata`: of each ledger; `None`: it was deleted, so that there is nothing to copy. Of the first requests about locks, the
-        /// connection breaks under `unanswered`.
+        /// `metadata` is stored for each ledger; with `None` the ledgers count as deleted, so there is nothing to copy.
+        /// The first `unanswered` lock requests lose their responses.
         async fn new(ledgers: i64, metadata: Option<&'static str>, unanswered: u32) -> World {
             let (store, root) = (Unanswering::new(), LedgersRoot::default());
             let nodes = UnderReplication::new(store.clone(), &root);
@@ -275,7 +279,7 @@ mod tests {
             World { store, nodes, stats, stop, worker: tokio::spawn(worker.run(stopped)) }
         }
 
-        /// Waits until so many looks at ledgers have ended, well or not.
+        /// Waits until `times` repair attempts have finished, successfully or not.
         async fn until_tried(&self, times: u64) {
             let timed = &self.stats.worker.rereplications;
             let tried = || timed.succeeded.load(Ordering::Relaxed) + timed.failed.load(Ordering::Relaxed);
@@ -287,7 +291,7 @@ mod tests {
             tokio::time::timeout(10 * PAUSE, done).await.expect("the worker does nothing");
         }
 
-        /// Whoever leaves keeps nobody from a ledger.
+        /// Stops the worker and checks that it left no lock behind.
         async fn stop(self) {
             self.stop.send(true).unwrap();
             self.worker.await.unwrap();
@@ -297,7 +301,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_lock_of_unknown_outcome_does_not_keep_its_ledger_from_repair() {
-        // The connection breaks when the lock is made, and is not back when the worker looks whose it is.
+        // The connection breaks while the lock is created, and is still down when the worker checks who owns it.
         let world = World::new(1, None, 2).await;
         world.until_tried(1).await;
         assert_eq!(world.store.unanswered.load(Ordering::Relaxed), 0);
@@ -306,7 +310,7 @@ mod tests {
         world.stop().await;
     }
 
-    /// With a hundred thousand marks, a request for each mark before each ledger would take weeks.
+    /// With a hundred thousand markers, one request per marker before each ledger would take weeks.
     #[tokio::test(start_paused = true)]
     async fn what_a_ledger_costs_does_not_grow_with_their_number() {
         const PER_LOOK: u64 = 20;
@@ -316,11 +320,11 @@ mod tests {
             let requests = world.store.requests.load(Ordering::Relaxed);
             assert!(requests < PER_LOOK * ledgers as u64, "{requests} requests for {ledgers} ledgers");
             world.stop().await;
-            // Those that cannot be replicated come up again and again.
+            // Ledgers that cannot be replicated are retried again and again.
             let (world, times) = (World::new(ledgers, Some("gibberish"), 0).await, 3 * ledgers as u64);
             world.until_tried(times).await;
             let requests = world.store.requests.load(Ordering::Relaxed);
-            assert!(requests < PER_LOOK * times, "{requests} requests for {times} looks");
+            assert!(requests < PER_LOOK * times, "{requests} requests for {times} attempts");
             world.stop().await;
         }
     }

@@ -1,4 +1,4 @@
-//! Whole daemons over a metadata store in memory and bookies of ours, behind their real wire servers.
+//! Tests of whole daemons with an in-memory metadata store and real Hulse bookies behind their wire servers.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -13,7 +13,7 @@ use bookkeeper_proto::{BookieId, LedgerId, LedgerState};
 
 use crate::cluster::{Bookie, Cluster, worker_config};
 
-/// The cluster with ledgers over bookies 0 to 2, of which one is striped, and a fourth bookie that has none.
+/// Writes three ledgers on bookies 0 to 2, one of them striped. The fourth bookie stays empty.
 fn filled(cluster: &Cluster) -> Vec<LedgerId> {
     [(2, 2), (3, 2), (3, 3)].into_iter().map(|(ensemble, write)| cluster.write_ledger(ensemble, write, 50)).collect()
 }
@@ -41,7 +41,8 @@ fn replicas_stay_in_several_racks() {
     cluster.put_racks(&["/a", "/b", "/a", "/a", "/a", "/c"]);
     let ledgers: Vec<LedgerId> = (0..4).map(|_| cluster.write_ledger(2, 2, 5)).collect();
     let daemon = cluster.daemon("a", 0);
-    // The only one in its rack: any of four others could take over, and one of them is not where the other copy is.
+    // This bookie is alone in its rack. Of the four possible replacements, only one is not in the rack of the other
+    // replica.
     cluster.kill(1);
     let (gone, elsewhere) = (cluster.id(1), cluster.id(5));
     cluster.wait("every ledger has another bookie", async |cluster| {
@@ -91,8 +92,8 @@ fn replicas_in_one_rack_are_counted_and_moved_apart_on_demand() {
 fn entries_that_lack_replicas_are_reported() {
     let mut cluster = Cluster::start(3);
     let all = [10, 10, 5].map(|count| cluster.entries(0, cluster.write_ledger(2, 2, count), count as i64 - 1));
-    // Both bookies come back with less: without other entries in the middle of the second ledger, and without the same one in the
-    // middle of the third. Only a list of all entries shows it.
+    // Both bookies return with missing entries: different ones in the middle of the second ledger, and the same one in
+    // the middle of the third. Only a full entry list reveals this.
     for (index, gap) in [(0, 4), (1, 6)] {
         cluster.kill(index);
         cluster.bookies[index] = Some(Bookie::start(100 + index as u64, Some(&cluster.addresses[index].clone())));
@@ -122,7 +123,7 @@ fn a_bookie_that_comes_back_within_the_delay_changes_nothing() {
     cluster.wait("the absence is noticed", async |_| stats.auditor.delayed_now.load(Ordering::Relaxed) == 1);
     cluster.register(0);
     cluster.wait("the return is noticed", async |_| stats.auditor.delayed_now.load(Ordering::Relaxed) == 0);
-    // Nobody is missing any more: an audit that is asked for finds nothing.
+    // No bookie is missing any more, so a requested audit finds nothing.
     cluster.trigger_audit();
     cluster
         .wait("the auditor has looked again", async |_| stats.auditor.indexing.succeeded.load(Ordering::Relaxed) > 1);
@@ -142,7 +143,7 @@ fn two_daemons_share_the_work_and_one_of_them_may_go() {
     cluster.kill(0);
     let gone = cluster.id(0);
     cluster.wait("some ledgers are replicated", async |cluster| cluster.ledgers_of(&gone).await.len() < ledgers.len());
-    // As with a process that is killed: nothing is given back, its session ends.
+    // As when a process is killed, nothing is released and the session just ends.
     cluster.crash(first);
     cluster.wait("the other one has done the rest", async |cluster| {
         cluster.ledgers_of(&gone).await.is_empty() && cluster.marks().await.is_empty()
@@ -161,12 +162,12 @@ fn two_daemons_share_the_work_and_one_of_them_may_go() {
 fn entries_that_a_bookie_has_lost_come_back_to_it() {
     let mut cluster = Cluster::start(3);
     let ledgers: Vec<LedgerId> = [(2, 2), (3, 2)].map(|(e, w)| cluster.write_ledger(e, w, 30)).into();
-    // The same bookie with an empty disk: the others are too few to do without it.
+    // The same bookie returns with an empty disk, and there are too few other bookies to replace it.
     cluster.kill(0);
     cluster.bookies[0] = Some(Bookie::start(100, Some(&cluster.addresses[0].clone())));
     cluster.register(0);
     let before: Vec<_> = ledgers.iter().map(|ledger| cluster.metadata(*ledger)).collect();
-    // The check of all ledgers, which has never been made in this cluster, finds it.
+    // The fragment check, which has never run in this cluster, finds the loss.
     let daemon = cluster.daemon("a", 0);
     let stats = daemon.stats.clone();
     cluster.wait("all is found and repaired", async |cluster| {
@@ -186,7 +187,8 @@ fn bookies_that_have_lost_different_entries_help_each_other() {
     let mut cluster = Cluster::start(2);
     let ledger = cluster.write_ledger(2, 2, 3);
     let entries = cluster.entries(0, ledger, 2);
-    // The first one is the only holder of entry 0, which it gets again with what it lacks; and the other way round.
+    // Bookie 0 is the only holder of entry 0, which is copied back to it along with the missing entry. The same applies
+    // to bookie 1 and entry 2.
     for (index, rest) in [(0, &entries[..2]), (1, &entries[1..])] {
         cluster.kill(index);
         cluster.bookies[index] = Some(Bookie::start(100 + index as u64, Some(&cluster.addresses[index].clone())));
@@ -214,7 +216,7 @@ fn the_writer_of_an_open_ledger_is_fenced_only_after_its_grace() {
     let found = cluster.block_on(first.repair(ledger, false)).unwrap();
     assert_eq!(found.outcome, Outcome::OpenWithoutBookies);
     assert_eq!(cluster.metadata(ledger).state, LedgerState::Open);
-    // Without the lock nothing comes into the metadata: a bookie's garbage collection might be at it.
+    // Without the lock the metadata is not updated, because a bookie's garbage collection could be deleting the copy.
     let refused = cluster.block_on(first.repair(ledger, true));
     assert!(matches!(refused, Err(RepairError::LockLost)), "{refused:?}");
     cluster.lock(ledger);
@@ -230,7 +232,7 @@ fn the_writer_of_an_open_ledger_is_fenced_only_after_its_grace() {
 #[test]
 fn a_ledger_that_nobody_can_repair_does_not_stop_the_others() {
     let mut cluster = Cluster::start(4);
-    // Both of its bookies go: nobody has its entries.
+    // Both bookies of this ledger are killed, so no replica of its entries remains.
     let lost = cluster.write_ledger(2, 2, 10);
     let rest = cluster.write_ledger_over(&[0, 2], 2, 10);
     let daemon = cluster.daemon("a", 0);
@@ -251,7 +253,7 @@ fn a_worker_that_is_killed_while_it_copies_leaves_work_for_another() {
     cluster.kill(0);
     let before = cluster.metadata(ledger);
     cluster.lock(ledger);
-    // About ten entries a second: it is in the middle when it is killed.
+    // At about ten entries per second, the copy is unfinished when the repairer is cancelled.
     let slow = WorkerConfig { batch: 1, bytes_per_second: Some(700), ..worker_config() };
     let stats = Arc::new(Stats::default());
     let mut killed = Repairer::new(cluster.catalog(), cluster.bookies(), &slow, stats.clone());
@@ -266,7 +268,7 @@ fn a_worker_that_is_killed_while_it_copies_leaves_work_for_another() {
             () = some => {}
         }
     });
-    // Nobody is told of a bookie that has only half of the entries.
+    // The metadata never names a bookie that has only part of the entries.
     assert_eq!(cluster.metadata(ledger), before);
     let mut other = Repairer::new(cluster.catalog(), cluster.bookies(), &worker_config(), stats);
     let done = cluster.block_on(other.repair(ledger, false)).unwrap();
@@ -292,7 +294,7 @@ fn a_stopped_bookie_is_decommissioned_and_a_running_one_is_not() {
     cluster.wait("there is an auditor", async |cluster| cluster.nodes().auditor().await.unwrap().is_some());
     cluster.kill(0);
     let mut left = Vec::new();
-    // It does not wait for the delay: the audit is asked for.
+    // Decommissioning triggers an audit, so it does not wait for the recovery delay.
     cluster.block_on(decommission.run(|ledgers| left.push(ledgers))).unwrap();
     assert_eq!(left.last(), Some(&0), "{left:?}");
     for ledger in &ledgers {

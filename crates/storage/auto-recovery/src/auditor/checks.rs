@@ -1,4 +1,4 @@
-//! What is checked of all ledgers from time to time.
+//! The auditor's periodic checks of all ledgers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -23,10 +23,10 @@ use crate::replicas::{Gap, gap};
 use crate::sites::Sites;
 use crate::stats::count;
 
-/// Ledgers whose entries are looked for at once.
+/// Number of ledgers that are checked concurrently.
 const CHECKS_AT_ONCE: usize = 8;
 
-/// Bookies of one ledger that are asked for their lists at once.
+/// Number of bookies of one ledger that are asked for their entry lists concurrently.
 const LISTS_AT_ONCE: usize = 8;
 
 impl Auditing {
@@ -46,14 +46,14 @@ impl Auditing {
         match result {
             Ok(()) => Done::Checked,
             Err(error) => {
-                warn!(?check, error = %Chain(&error), "the auditor cannot check all ledgers; it tries again");
+                warn!(?check, error = %Chain(&error), "a periodic check of all ledgers failed; retrying");
                 Done::Failed
             }
         }
     }
 
-    /// Looks for the entries of all ledgers on the bookies that are there; those that are not are the audit's business, which
-    /// knows how long to wait for them.
+    /// Probes the fragments of all ledgers on registered bookies and marks ledgers with missing entries. Unregistered
+    /// bookies are left to the bookie audit, which applies the recovery delay.
     async fn check_fragments(&self) -> Result<(), AuditError> {
         let registered = &self.catalog.registered().await?;
         let check = |found: Result<(LedgerId, LedgerMetadata), CatalogError>| async move {
@@ -65,7 +65,7 @@ impl Auditing {
             let bookies: BTreeSet<BookieId> = bookies.cloned().collect();
             if !bookies.is_empty() {
                 let bookies: Vec<BookieId> = bookies.into_iter().collect();
-                info!(%ledger, ?bookies, "entries are missing on bookies that run");
+                info!(%ledger, ?bookies, "entries are missing on running bookies; marking the ledger as under-replicated");
                 self.nodes.mark(ledger, &bookies, self.mark_time()).await?;
                 count(&self.stats.auditor.under_replicated, 1);
             }
@@ -78,8 +78,8 @@ impl Auditing {
         Ok(())
     }
 
-    /// Counts closed ledgers whose replicas are closer together than the placement policy asks for, and marks them if workers are to
-    /// move them and can. An open ledger may still get other bookies.
+    /// Counts closed ledgers that violate the placement policy, and marks them if moving replicas is enabled and
+    /// possible. Open ledgers are skipped because their ensembles may still change.
     async fn check_placement(&self) -> Result<(), AuditError> {
         let racks = self.catalog.racks().await?;
         let sites = Sites { policy: &self.policy, racks: &racks };
@@ -94,7 +94,7 @@ impl Auditing {
                 Adherence::Softly => softly_placed += 1,
                 Adherence::Fails => {
                     misplaced += 1;
-                    debug!(%ledger, "replicas are closer together than the placement policy asks for");
+                    debug!(%ledger, "ledger does not adhere to the placement policy");
                     if self.marks_misplaced && !sites.moves(quorums, &metadata, &writable, &mut rng).is_empty() {
                         self.nodes.mark(ledger, &[], self.mark_time()).await?;
                         count(&self.stats.auditor.under_replicated, 1);
@@ -104,20 +104,20 @@ impl Auditing {
         }
         self.stats.auditor.misplaced.store(misplaced, Ordering::Relaxed);
         self.stats.auditor.softly_placed.store(softly_placed, Ordering::Relaxed);
-        info!(misplaced, softly_placed, "placement of all ledgers is checked");
+        info!(misplaced, softly_placed, "placement policy check of all ledgers finished");
         Ok(())
     }
 
-    /// Reports closed ledgers some of whose entries lack replicas, by the lists of entries of their bookies. It marks nothing, as in
-    /// the original: workers look at the first and last entries only.
+    /// Reports closed ledgers in which some entries lack replicas, based on the entry lists of their bookies. As in
+    /// BookKeeper, it marks nothing, because workers probe only the first and last entry of a fragment.
     async fn check_replicas(&self) -> Result<(), AuditError> {
         let registered = &self.catalog.registered().await?;
-        // The original's bookies do not answer if their storage cannot list entries: once is enough to wait for that.
+        // A Java bookie does not answer if its storage cannot list entries, so each bookie is waited for only once.
         let silent = &Mutex::new(BTreeSet::new());
         let check = |found: Result<(LedgerId, LedgerMetadata), CatalogError>| async move {
             let (ledger, metadata) = found?;
             let Some(quorums) = quorums_if_closed(&metadata) else { return Ok(None) };
-            // What is known to be missing is being looked after.
+            // A marked ledger is already being repaired.
             if self.nodes.is_marked(ledger).await? {
                 return Ok(None);
             }
@@ -140,11 +140,12 @@ impl Auditing {
         stats.below_ack_quorum.store(below_ack_quorum, Ordering::Relaxed);
         stats.below_write_quorum.store(below_write_quorum, Ordering::Relaxed);
         let silent = std::mem::take(&mut *silent.lock());
-        info!(without_replica, below_ack_quorum, below_write_quorum, ?silent, "replicas of all ledgers are counted");
+        info!(without_replica, below_ack_quorum, below_write_quorum, ?silent, "replica check of all ledgers finished");
         Ok(())
     }
 
-    /// `silent`: bookies that did not tell what they have, and are not asked again.
+    /// Compares the entry lists of a ledger's bookies with what they should hold. `silent` collects the bookies that
+    /// returned no list, which are not asked again.
     async fn gap(
         &self,
         ledger: LedgerId,

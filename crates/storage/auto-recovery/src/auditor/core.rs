@@ -1,4 +1,4 @@
-//! Decides when bookies count as lost, and when what is looked at.
+//! The auditor's state machine: decides when bookies count as lost and when each check runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,45 +8,47 @@ use bookkeeper_proto::BookieId;
 #[cfg(test)]
 mod tests;
 
-/// Time since some fixed moment.
+/// Monotonic time since an arbitrary origin.
 pub type Now = Duration;
 
-/// The pause after a job that failed.
+/// Delay before a failed job is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// How often what is looked at.
+/// The intervals of the auditor's periodic checks.
 #[derive(Clone, Debug)]
 pub struct AuditorConfig {
-    /// `auditorPeriodicBookieCheckInterval`: between looks at which bookies the ledgers' metadata name; `None`: only when the
-    /// auditor starts and when a bookie goes.
+    /// `auditorPeriodicBookieCheckInterval`: the interval between scans of which bookies the ledgers use. With `None`,
+    /// a scan runs only when the auditor starts and when a bookie disappears.
     pub bookie_check_interval: Option<Duration>,
-    /// Between checks of all ledgers; one that is not here is never made.
+    /// The interval of each check of all ledgers. A check that is not listed never runs.
     pub check_intervals: BTreeMap<Check, Duration>,
 }
 
-/// What is checked of all ledgers from time to time, whether bookies are lost or not.
+/// A periodic check of all ledgers, which runs whether or not bookies are lost.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Check {
-    /// That the first and the last entry of each fragment are where they should be: `auditorPeriodicCheckInterval`.
+    /// Checks that the first and last entry of each fragment are on their bookie (`auditorPeriodicCheckInterval`).
     Fragments,
-    /// That replicas are as far apart as the placement policy asks for: `auditorPeriodicPlacementPolicyCheckInterval`.
+    /// Checks that ledgers adhere to the placement policy (`auditorPeriodicPlacementPolicyCheckInterval`).
     Placement,
-    /// That no entry lacks a replica: `auditorReplicasCheckInterval`.
+    /// Checks that every entry has all its replicas (`auditorReplicasCheckInterval`).
     Replicas,
 }
 
 impl Check {
+    /// All kinds of checks.
     pub const ALL: [Check; 3] = [Check::Fragments, Check::Placement, Check::Replicas];
 }
 
-/// What the one auditor of a cluster does next.
+/// Decides what the auditor of a cluster does next.
 ///
-/// A bookie is lost when it is neither among the writable nor among the read-only ones, for the whole
-/// `lostBookieRecoveryDelay`, unless more than one is missing, or somebody asks for an audit. Only then are its ledgers marked,
-/// and only by an index over the metadata of all ledgers that is complete; any doubt ends in "later".
+/// A bookie is lost once it has been registered neither as writable nor as read-only for the whole
+/// `lostBookieRecoveryDelay`. The delay is skipped if more than one bookie is missing or an operator requests an audit.
+/// The ledgers of a lost bookie are marked only from a complete index of all ledger metadata; after any failure the
+/// auditor retries later.
 ///
-/// Invariant: a bookie that is there is never marked; while no bookie is there at all, nobody is marked, because that says more
-/// about our view than about the bookies.
+/// Invariant: the ledgers of a registered bookie are never marked because of it. While no bookie is registered at all,
+/// nothing is marked, because the auditor's view is then more likely to be wrong than all bookies lost.
 pub struct Auditor {
     config: AuditorConfig,
     delay: Duration,
@@ -54,7 +56,7 @@ pub struct Auditor {
     available: BTreeSet<BookieId>,
     absent: BTreeMap<BookieId, Absence>,
     job: Job,
-    /// Somebody asked for an audit: no delay counts.
+    /// An audit was requested, so the recovery delay does not apply.
     is_urgent: bool,
     next_bookie_check: Option<Now>,
     next_checks: BTreeMap<Check, Now>,
@@ -63,7 +65,7 @@ pub struct Auditor {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Absence {
-    /// Its ledgers are not marked yet.
+    /// The bookie has been missing since this time, and its ledgers are not marked yet.
     Since(Now),
     Marked,
 }
@@ -72,7 +74,7 @@ enum Absence {
 enum Job {
     None,
     Indexing,
-    /// `urgent`: somebody had asked for it.
+    /// Marking the ledgers of the `lost` bookies. `urgent` means that the audit was requested explicitly.
     Marking {
         lost: BTreeSet<BookieId>,
         urgent: bool,
@@ -80,41 +82,44 @@ enum Job {
     Checking(Check),
 }
 
+/// An input of [`Auditor::on_event`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AuditorEvent {
-    /// The bookies that are registered now, writable or read-only: both lists, complete.
+    /// The complete set of registered bookies, both writable and read-only.
     Bookies(BTreeSet<BookieId>),
     /// `lostBookieRecoveryDelay` was written, with the same value or another one.
     Delay(Duration),
-    /// The switch of the cluster.
+    /// Auto-recovery was enabled or disabled for the cluster.
     Enabled(bool),
-    /// The end of [`AuditorEffect::Index`]: the bookies that any ledger's metadata names, and those registered afterwards.
+    /// The result of [`AuditorEffect::Index`]: the bookies that any ledger's metadata names, and those registered after
+    /// the scan.
     Indexed { named: BTreeSet<BookieId>, available: BTreeSet<BookieId> },
-    /// The end of [`AuditorEffect::Mark`].
+    /// [`AuditorEffect::Mark`] succeeded.
     Marked,
-    /// The end of [`AuditorEffect::Check`].
+    /// [`AuditorEffect::Check`] succeeded.
     Checked,
-    /// The job that was asked for did not end well; what it did stays.
+    /// The running job failed. Its partial work is not undone.
     Failed,
     /// Time has passed.
     Tick,
 }
 
+/// An action that the auditor's driver must perform. At most one job runs at a time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AuditorEffect {
-    /// Find out which bookies the metadata of all ledgers name.
+    /// Scan the metadata of all ledgers to find out which bookies they use.
     Index,
-    /// Mark every ledger of the last index that names one of these.
+    /// Mark every ledger in the latest index that uses one of these bookies.
     Mark(BTreeSet<BookieId>),
-    /// Look at all ledgers.
+    /// Run this check on all ledgers.
     Check(Check),
-    /// Send [`AuditorEvent::Tick`] then; it replaces an earlier wish.
+    /// Send [`AuditorEvent::Tick`] at this time. Replaces any earlier request.
     WakeAt(Now),
 }
 
 impl Auditor {
-    /// An auditor that has just been elected. `checked_ago`: since the last checks in this cluster; one that is not there was never
-    /// made.
+    /// Creates the state of a newly elected auditor. `checked_ago` is the time since each check last ran in this
+    /// cluster; a check that is not listed has never run.
     pub fn new(
         now: Now,
         config: AuditorConfig,
@@ -142,16 +147,17 @@ impl Auditor {
         }
     }
 
-    /// Bookies whose absence is waited out at the moment.
+    /// Number of missing bookies whose recovery delay is still running.
     pub fn delayed(&self) -> usize {
         if self.delay.is_zero() { 0 } else { self.pending() }
     }
 
+    /// Applies an event and appends the resulting effects to `out`, starting the next job if one is due.
     pub fn on_event(&mut self, now: Now, event: AuditorEvent, out: &mut Vec<AuditorEffect>) {
         match (&self.job, event) {
             (_, AuditorEvent::Bookies(available)) => self.see(now, available),
             (_, AuditorEvent::Delay(delay)) => {
-                // The same value again is how the original's tools ask for an audit.
+                // BookKeeper's tools request an audit by writing the same value again.
                 self.is_urgent |= delay == self.delay;
                 self.delay = delay;
             }
@@ -161,7 +167,7 @@ impl Auditor {
                 for bookie in named.iter().filter(|bookie| !self.available.contains(*bookie)) {
                     self.absent.entry(bookie.clone()).or_insert(Absence::Since(now));
                 }
-                // No ledger needs these.
+                // Forget missing bookies that no ledger uses.
                 self.absent.retain(|bookie, _| named.contains(bookie));
                 self.next_bookie_check = self.config.bookie_check_interval.map(|interval| now + interval);
                 let lost = self.lost(now);
@@ -169,7 +175,7 @@ impl Auditor {
                 if lost.is_empty() {
                     self.is_urgent = false;
                 } else if self.is_enabled && !self.available.is_empty() {
-                    // From here on a wish is one for another audit.
+                    // A request that arrives from now on starts another audit.
                     let urgent = std::mem::take(&mut self.is_urgent);
                     self.job = Job::Marking { lost: lost.clone(), urgent };
                     out.push(AuditorEffect::Mark(lost));
@@ -197,14 +203,14 @@ impl Auditor {
                 self.job = Job::None;
             }
             (_, AuditorEvent::Tick) => {}
-            // The end of a job that nobody waits for.
+            // Ignore the result of a job that is not running.
             (_, AuditorEvent::Indexed { .. } | AuditorEvent::Marked | AuditorEvent::Checked | AuditorEvent::Failed) => {
             }
         }
         self.go_on(now, out);
     }
 
-    /// Takes note of who is there.
+    /// Updates the sets of registered and missing bookies.
     fn see(&mut self, now: Now, available: BTreeSet<BookieId>) {
         for bookie in self.available.difference(&available) {
             self.absent.entry(bookie.clone()).or_insert(Absence::Since(now));
@@ -213,7 +219,7 @@ impl Auditor {
         self.available = available;
     }
 
-    /// Starts the next job, if one is due and none runs, or says when one will be.
+    /// Starts the next job if one is due and none is running, or else requests a wake-up for when one will be due.
     fn go_on(&mut self, now: Now, out: &mut Vec<AuditorEffect>) {
         if self.job != Job::None || !self.is_enabled || self.available.is_empty() {
             return;
@@ -232,7 +238,7 @@ impl Auditor {
         }
     }
 
-    /// When the metadata are to be looked at next.
+    /// The time of the next scan of the ledger metadata.
     fn audit_at(&self, now: Now) -> Option<Now> {
         if self.is_urgent {
             return Some(now);
@@ -244,8 +250,8 @@ impl Auditor {
         pending.chain(self.next_bookie_check).min()
     }
 
-    /// The bookies whose ledgers are to be marked now. Those marked before are among them: a ledger may have been written since
-    /// by somebody who did not know.
+    /// Returns the bookies whose ledgers must be marked now. Bookies that were marked before are included, because a
+    /// client that did not know of the loss may have written a new ledger since.
     fn lost(&self, now: Now) -> BTreeSet<BookieId> {
         let is_lost = |absence: &Absence| match absence {
             Absence::Since(since) => self.is_urgent || self.lost_at(*since) <= now,
@@ -259,7 +265,7 @@ impl Auditor {
         self.absent.values().filter(|absence| matches!(absence, Absence::Since(_))).count()
     }
 
-    /// As in the original, the delay counts for a single bookie only: where several are missing, data are at risk.
+    /// As in BookKeeper, the delay applies only if a single bookie is missing. With several missing, data is at risk.
     fn lost_at(&self, since: Now) -> Now {
         if self.pending() > 1 { since } else { since + self.delay }
     }

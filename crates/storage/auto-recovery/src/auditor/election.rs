@@ -1,4 +1,4 @@
-//! Which of the daemons is the auditor.
+//! Elects one of the auto-recovery daemons as the auditor.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,20 +12,21 @@ use tracing::{info, warn};
 use super::{Auditing, PAUSE};
 use crate::nodes::{NodeError, failed};
 
-/// A candidate looks where it stands after so long although nothing has happened, in case that an event was missed.
+/// Interval at which a candidate rechecks the election, in case it missed an event.
 const LOOK_AGAIN: Duration = Duration::from_secs(60);
 
-/// Where a candidate stands.
+/// A candidate's status in the election.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Standing {
     Auditor,
-    /// The one that is followed, by the name of its node.
+    /// The candidate is waiting behind the candidate with this node name.
     Behind(String),
-    /// Its node is gone.
+    /// The candidate's node is gone.
     Out,
 }
 
-/// Where the candidate `own` stands among the children of the election's node: the lowest number is the auditor.
+/// Determines the status of candidate `own` from the children of the election node. The lowest sequence number is the
+/// auditor.
 pub fn standing(children: &[String], own: &str) -> Standing {
     let number = |name: &str| name.strip_prefix("V_").and_then(|digits| digits.parse::<u64>().ok());
     let mut candidates: Vec<(u64, &String)> = children.iter().filter_map(|name| Some((number(name)?, name))).collect();
@@ -37,22 +38,23 @@ pub fn standing(children: &[String], own: &str) -> Standing {
     }
 }
 
-/// A daemon that would be the auditor.
+/// A daemon's participation in the auditor election.
 pub struct Candidate {
     auditing: Auditing,
-    /// The id of its bookie.
+    /// The daemon's bookie id.
     id: String,
-    /// Its node, once there is one.
+    /// The path of this candidate's election node, once it is created.
     own: Option<String>,
 }
 
 impl Candidate {
+    /// Creates a candidate that runs `driver` while it is elected. `id` is the daemon's bookie id.
     pub fn new(auditing: Auditing, id: String) -> Candidate {
         Candidate { auditing, id, own: None }
     }
 
-    /// Stands for election, and audits while elected, until `stop` says so. A lost session ends the audit at once, because its
-    /// node, and with it the office, may be another's.
+    /// Takes part in the election and audits while elected, until `stop` is set. A lost session ends the audit
+    /// immediately, because the election node is lost with it and another daemon may be the auditor.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let store = self.auditing.catalog.store.clone();
         let mut session = store.session();
@@ -63,20 +65,21 @@ impl Candidate {
             let is_auditor = matches!(standing, Ok(Standing::Auditor)) && generation.state == SessionState::Alive;
             self.auditing.stats.auditor.is_auditor.store(u64::from(is_auditor), Ordering::Relaxed);
             if let Err(error) = &standing {
-                warn!(error = %Chain(error), "cannot stand for the election of the auditor; trying again");
+                warn!(error = %Chain(error), "cannot join the auditor election; retrying");
             }
             let office = async {
                 if !is_auditor {
                     return tokio::time::sleep(if standing.is_ok() { LOOK_AGAIN } else { PAUSE }).await;
                 }
-                info!(bookie = self.id, "this is the auditor");
+                info!(bookie = self.id, "this process was elected as the auditor");
                 if let Err(error) = self.auditing.run().await {
-                    warn!(error = %Chain(&error), "the auditor cannot begin; trying again");
+                    warn!(error = %Chain(&error), "the auditor cannot start; retrying");
                     tokio::time::sleep(PAUSE).await;
                 }
             };
             let own = self.own.clone();
-            // The auditor cares for its own node, the others for all that go; whoever comes stands behind them.
+            // The auditor reacts only to the deletion of its own node, other candidates to any deletion. New candidates
+            // queue behind them and change nothing.
             let deposed = async {
                 loop {
                     let Some(event) = votes.next().await else { return false };
@@ -102,7 +105,7 @@ impl Candidate {
             && let Err(error) = store.delete(&own, Expected::Any).await
             && !error.is_not_found()
         {
-            warn!(path = own, %error, "the candidacy ends with the metadata session");
+            warn!(path = own, %error, "cannot delete the auditor election node; it disappears when the metadata session ends");
         }
     }
 
@@ -114,7 +117,7 @@ impl Candidate {
             Some(own) => own,
             None => self.nominate().await?,
         };
-        // A node of a session that was lost is not ours, and goes away.
+        // A node from a lost session no longer belongs to this candidate and will disappear.
         let node = store.get(&own).await.map_err(failed("read", &own))?;
         if !node.is_some_and(|node| node.stat.mine) {
             return Ok(Standing::Out);
@@ -129,7 +132,8 @@ impl Candidate {
         Ok(found)
     }
 
-    /// A node of our own. If it is not known whether one was made, the one that there is counts: two would outlive one another.
+    /// Creates this candidate's election node. After an unknown outcome an existing node is reused, because a duplicate
+    /// would stay behind when the other is deleted.
     async fn nominate(&self) -> Result<String, NodeError> {
         let store = &self.auditing.catalog.store;
         let paths = self.auditing.nodes.paths();
@@ -165,7 +169,7 @@ mod tests {
         check("V_0000000003", "V_0000000003", Standing::Auditor);
         check("V_0000000010 V_0000000009", "V_0000000009", Standing::Auditor);
         check("V_0000000010 V_0000000009 x", "V_0000000010", Standing::Behind("V_0000000009".to_owned()));
-        // Numbers, not texts.
+        // Sequence numbers are compared numerically, not as text.
         check("V_10000000000 V_9999999999", "V_10000000000", Standing::Behind("V_9999999999".to_owned()));
         check("V_0000000003", "V_0000000004", Standing::Out);
         check("x", "V_0000000004", Standing::Out);

@@ -1,3 +1,5 @@
+//! Table tests of the entries of fragments, the assessment of ledgers, and takeovers.
+
 use bookkeeper_proto::Segment;
 
 use super::*;
@@ -54,8 +56,9 @@ fn what_a_bookie_should_hold() {
     check("2/2/2 open 0=ab 2=ac", 0, 1, &[0, 1]);
 }
 
-/// Bookies `a` to `m` are writable, `r` is read-only, `x` to `z` are gone. Probes as `0.1L`: segment, position, and one of
-/// `L`acks, `D`amaged, `U`nknown. Expected: places to refill (`~`), to replace (`!`), uncertain (`?`), `open`.
+/// Bookies `a` to `m` are writable, `r` is read-only, and `x` to `z` are lost. A probe such as `0.1L` is a segment, a
+/// position and a result: `L` lacks, `D` corrupt, `U` unknown. Expected: fragments to refill (`~`), to replace (`!`) or
+/// uncertain (`?`), and `open`.
 #[test]
 fn what_is_missing() {
     let check = |text: &str, probes: &str, expected: &str| {
@@ -89,12 +92,12 @@ fn what_is_missing() {
     check("3/2/2 closed@5 0=abr", "", "");
     check("3/2/2 closed@5 0=axc", "", "!0.1");
     check("3/2/2 closed@5 0=axy", "", "!0.1 !0.2");
-    // Also where it need not hold anything: the metadata must not name it for ever.
+    // A lost bookie is replaced even in an empty fragment, so that the metadata does not name it forever.
     check("2/2/2 closed@-1 0=ax", "", "!0.1");
     check("2/2/2 closed@5 0=ax 3=xb", "", "!0.1 !1.0");
     check("3/2/2 closed@5 0=abr", "0.0L 0.1D 0.2L", "~0.0 !0.1 !0.2");
     check("3/2/2 closed@5 0=axr", "0.0U 0.2U", "!0.1 ?0.0 ?0.2");
-    // What somebody still adds to, or recovers, is not ours.
+    // A segment that is still being written or recovered is not repaired.
     check("2/2/2 open 0=ab", "", "");
     check("2/2/2 open 0=ar", "", "");
     check("2/2/2 open 0=ax", "", "open");
@@ -114,9 +117,9 @@ fn metadata_after_takeovers() {
     let before = ledger("2/2/2 closed@9 0=ax 4=xb");
     let both = [takeover(0, 1, "x", "c"), takeover(4, 0, "x", "d")];
     assert_eq!(with_takeovers(&before, &both), Some(ledger("2/2/2 closed@9 0=ac 4=db")));
-    // Somebody else was first.
+    // Another client changed the metadata first.
     assert_eq!(with_takeovers(&ledger("2/2/2 closed@9 0=ac 4=xb"), &both), None);
     assert_eq!(with_takeovers(&ledger("2/2/2 closed@9 0=ax"), &both), None);
-    // Never twice in one ensemble.
+    // A bookie never appears twice in one ensemble.
     assert_eq!(with_takeovers(&ledger("2/2/2 closed@9 0=cx 4=xb"), &both), None);
 }

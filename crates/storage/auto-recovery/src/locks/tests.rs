@@ -1,3 +1,5 @@
+//! Tests of the replication locks, including lost responses.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -8,12 +10,12 @@ use metadata::{Created, Expected, MemoryStore, MetadataError, MetadataStore, Nod
 
 use super::*;
 
-/// A store whose connection breaks under requests about locks: what they do is done, what it came to nobody hears.
+/// A store that loses the responses to lock requests, although writes take effect.
 pub(crate) struct Unanswering {
     pub(crate) inner: MemoryStore,
-    /// How many of the next such requests have no answer.
+    /// Number of upcoming lock requests that get no response.
     pub(crate) unanswered: AtomicU32,
-    /// All that were made so far, about whatever.
+    /// Total number of requests so far, for any path.
     pub(crate) requests: AtomicU64,
 }
 
@@ -89,7 +91,7 @@ fn locks(nodes: &UnderReplication, token: u64) -> Locks {
 #[tokio::test]
 async fn one_holder_at_a_time() {
     let (_, nodes) = marked().await;
-    // Of one session, as a worker and an admin page of the same process.
+    // Both holders share one session, like a worker and an admin endpoint in the same process.
     let (mut one, mut other) = (locks(&nodes, 1), locks(&nodes, 2));
     assert_eq!(one.waiting().await.unwrap(), [LEDGER]);
     assert!(one.take(LEDGER).await.unwrap());
@@ -97,11 +99,11 @@ async fn one_holder_at_a_time() {
     assert_eq!(other.waiting().await.unwrap(), []);
     assert!(!one.take(LEDGER).await.unwrap());
     assert!(!other.claim(LEDGER).await.unwrap());
-    // What is another's is not given back.
+    // Releasing another holder's lock has no effect.
     other.release(LEDGER).await.unwrap();
     assert!(one.is_ours(LEDGER).await.unwrap());
 
-    // Marked anew while it is worked on: somebody has to look at it again.
+    // The marker is updated during the repair, so the ledger must be tried again.
     nodes.mark(LEDGER, &["b:1".into()], None).await.unwrap();
     one.finish(LEDGER).await.unwrap();
     assert_eq!(other.waiting().await.unwrap(), [LEDGER]);
@@ -116,11 +118,11 @@ async fn one_holder_at_a_time() {
 async fn a_lock_that_was_made_without_an_answer_is_ours() {
     let (store, nodes) = marked().await;
     let (mut one, mut other) = (locks(&nodes, 1), locks(&nodes, 2));
-    // The connection is back when it is looked at.
+    // The connection is back when the lock's owner is checked.
     store.unanswered.store(1, Ordering::Relaxed);
     assert!(one.take(LEDGER).await.unwrap());
     one.release(LEDGER).await.unwrap();
-    // It is not: only later can be known whose the lock is.
+    // The connection is still down, so the owner can only be determined later.
     store.unanswered.store(2, Ordering::Relaxed);
     one.take(LEDGER).await.unwrap_err();
     assert!(!other.take(LEDGER).await.unwrap());
@@ -149,7 +151,7 @@ async fn whoever_leaves_keeps_nobody_waiting() {
     assert!(one.claim(LedgerId(1)).await.unwrap());
     store.unanswered.store(2, Ordering::Relaxed);
     one.take(LEDGER).await.unwrap_err();
-    // Nobody tells whose the first one is; the other one goes nevertheless.
+    // The owner of the first lock cannot be read, but the second lock is still released.
     store.unanswered.store(1, Ordering::Relaxed);
     one.release_all().await.unwrap_err();
     one.release_all().await.unwrap();

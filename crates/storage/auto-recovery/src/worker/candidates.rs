@@ -5,36 +5,39 @@ use std::collections::BTreeSet;
 use bookkeeper_proto::{LedgerId, UnderReplicationPaths};
 use metadata::Event;
 
-/// Marked ledgers that this worker has not tried since they were last heard of.
+/// The marked ledgers that this worker has not tried since their last watch event.
 ///
-/// A list of all marks costs more the more there are, so there is one to begin with. Afterwards the store tells what is marked and
-/// what is no longer locked, and the next list is due when something may have been missed and all that is known is tried.
+/// Listing all markers gets more expensive as their number grows, so they are listed once at the start. After that,
+/// watch events report new markers and released locks. They are listed again only if an event may have been missed and
+/// all known candidates have been tried.
 pub struct Candidates {
     marks: String,
     locks: String,
-    /// With their places in this worker's own order, so that not all workers want the same ledger.
+    /// The candidates, each with its sort key in this worker's own order, so that workers do not all compete for the
+    /// same ledger.
     untried: BTreeSet<(u64, LedgerId)>,
     order: u64,
     may_lack_some: bool,
 }
 
 impl Candidates {
-    /// `order`: random; another one for each worker.
+    /// `order` seeds the order of the ledgers, and should be random and different for each worker.
     pub fn new(paths: &UnderReplicationPaths, order: u64) -> Candidates {
         let (marks, locks) = (format!("{}/", paths.ledgers()), format!("{}/", paths.locks()));
-        // Odd, so that no two ledgers have the same place.
+        // An odd multiplier gives every ledger a distinct sort key.
         Candidates { marks, locks, untried: BTreeSet::new(), order: order | 1, may_lack_some: true }
     }
 
+    /// Adds a ledger to try, unless it is already a candidate.
     pub fn add(&mut self, ledger: LedgerId) {
         self.untried.insert(((ledger.0 as u64).wrapping_mul(self.order), ledger));
     }
 
-    /// Takes in what happened below the nodes of auto-recovery.
+    /// Handles a watch event for the auto-recovery nodes.
     pub fn hear(&mut self, event: &Event) {
         let (path, among) = match event {
             Event::Created { path } | Event::Modified { path } => (path, &self.marks),
-            // Whoever had it may have given up.
+            // The lock's holder may have given up on the ledger.
             Event::Deleted { path } => (path, &self.locks),
             Event::ChildrenChanged { .. } => return,
             Event::Resync => return self.suspect(),
@@ -45,22 +48,23 @@ impl Candidates {
         }
     }
 
-    /// There may be marks that were not heard of.
+    /// Records that events may have been missed, so that the markers are listed again.
     pub fn suspect(&mut self) {
         self.may_lack_some = true;
     }
 
-    /// Whether only a list of all marks can tell more.
+    /// Whether the worker should list all markers now.
     pub fn wants_list(&self) -> bool {
         self.may_lack_some && self.untried.is_empty()
     }
 
+    /// Adds the ledgers from a complete listing of the markers.
     pub fn listed(&mut self, ledgers: Vec<LedgerId>) {
         self.may_lack_some = false;
         ledgers.into_iter().for_each(|ledger| self.add(ledger));
     }
 
-    /// The next one to try.
+    /// Removes and returns the next ledger to try.
     pub fn take(&mut self) -> Option<LedgerId> {
         self.untried.pop_first().map(|(_, ledger)| ledger)
     }
@@ -72,11 +76,12 @@ mod tests {
 
     use super::*;
 
-    /// `mN`: N is marked; `MN`: once more; `lN`, `uN`: N is locked, unlocked; `dN`: its mark is deleted; `?`: something was missed;
-    /// `LN,N`: the list; `t`: a ledger is tried. Expected: what is tried, `L` where a list is wanted first.
+    /// Input: `mN`: ledger N is marked; `MN`: its marker is updated; `lN`, `uN`: it is locked, unlocked; `dN`: its
+    /// marker is deleted; `?`: events were missed; `LN,N`: the result of a listing; `t`: try a ledger. Output: the
+    /// ledgers tried, or `L` if a listing is needed first.
     fn check(input: &str, expected: &str) {
         let paths = UnderReplicationPaths::new(&LedgersRoot::default());
-        // In ascending order.
+        // An `order` of 1 sorts the ledgers in ascending order.
         let mut candidates = Candidates::new(&paths, 1);
         let mut seen = Vec::new();
         for word in input.split_whitespace() {
@@ -103,7 +108,7 @@ mod tests {
         check("t L1,2,3 t t t t", "L 1 2 3 -");
         check("t L m5 M5 m4 t t t", "L 4 5 -");
         check("t L1 l1 d1 t t u1 t t", "L 1 - 1 -");
-        // What was missed is looked for once what is known is tried.
+        // After missed events, the markers are listed only once all known candidates have been tried.
         check("t L1,2 ? t ? t t L3 t t", "L 1 2 L 3 -");
     }
 

@@ -1,4 +1,4 @@
-//! Copies the entries of one place to a bookie.
+//! Copies the entries of one fragment to a bookie.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,16 +19,16 @@ use crate::fragments::{Place, Presence, entries_at};
 use crate::inspect::{ENTRY_BYTES, Verifier};
 use crate::stats::{WorkerStats, count};
 
-/// What one read may bring, in bytes, unless its first entry is larger.
+/// Maximum bytes of one read, unless its first entry is larger.
 const READ_BYTES: usize = 4 << 20;
 
-/// Entries of a striped ledger that are read at once, each by a request of its own.
+/// Number of concurrent single-entry reads for a striped ledger.
 const STRIPED_READS: usize = 16;
 
-/// Why entries did not get to where they should.
+/// Why a fragment could not be copied.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CopyError {
-    #[error("no bookie of entry {entry} is registered but the one that lacks it")]
+    #[error("entry {entry} has no registered bookie to copy it from")]
     NoSource { entry: EntryId },
     #[error("cannot reach bookie {bookie}")]
     Unreachable { bookie: BookieId },
@@ -36,30 +36,30 @@ pub enum CopyError {
     Read { entry: EntryId, bookie: BookieId, source: BookieError },
     #[error("bookie {bookie} returned a wrong entry instead of entry {entry}")]
     BadEntry { entry: EntryId, bookie: BookieId, source: EntryError },
-    #[error("bookie {bookie} does not take entry {entry}")]
+    #[error("cannot write entry {entry} to bookie {bookie}")]
     Write { entry: EntryId, bookie: BookieId, source: BookieError },
 }
 
-/// What copying takes besides the place and its new bookie.
+/// Copies fragments of one ledger.
 pub(super) struct Copier<'a> {
     pub(super) bookies: &'a dyn Bookies,
-    /// Whom entries may be read from.
+    /// The bookies that entries may be read from.
     pub(super) sources: &'a Registered,
     pub(super) stats: &'a WorkerStats,
     pub(super) ledger: LedgerId,
     pub(super) metadata: &'a LedgerMetadata,
     pub(super) quorums: Quorums,
-    /// Entries that are written at once.
+    /// Number of entries that are written in one batch.
     pub(super) batch: usize,
-    /// The moment from which the pace counts.
+    /// The time origin of the rate limit.
     pub(super) began: Instant,
 }
 
 impl Copier<'_> {
-    /// Gives `target` every entry that belongs at the place. On return all of them are durable there.
+    /// Copies all entries of a fragment to `target` and returns their number. On return they are durable there.
     ///
-    /// Entries go on byte for byte, after their digest was verified, so that all replicas stay equal. Idempotent: what the target
-    /// has already it takes again.
+    /// Entries are copied byte for byte after their digest is verified, so that all replicas stay identical.
+    /// Idempotent: entries that the target already has are written again.
     pub(super) async fn copy(&self, place: Place, target: &BookieId, pace: &mut Pace) -> Result<usize, CopyError> {
         let verifier = Verifier::new(self.ledger, self.metadata);
         let unreachable = || CopyError::Unreachable { bookie: target.clone() };
@@ -74,7 +74,7 @@ impl Copier<'_> {
                 tokio::time::sleep(wait).await;
             }
             copied += views.len();
-            // What comes next is read while this is written. An error of one does not cut the other off.
+            // The next batch is read while this one is written. An error in one does not cancel the other.
             let write = self.write(target, &access, views);
             let (written, next) = tokio::join!(write, self.read_next(&verifier, (place, target), &mut entries));
             written?;
@@ -83,7 +83,7 @@ impl Copier<'_> {
         Ok(copied)
     }
 
-    /// The next entries of the place, as many as are copied at once or one answer brings; none at the end.
+    /// Reads the next entries of the fragment, up to one batch or one response. Returns none at the end.
     async fn read_next(
         &self,
         verifier: &Verifier,
@@ -97,14 +97,15 @@ impl Copier<'_> {
             let views: Vec<Vec<EntryView>> = stream::iter(some).map(read).buffered(STRIPED_READS).try_collect().await?;
             return Ok(views.into_iter().flatten().collect());
         }
-        // Without stripes every bookie holds all entries of its segment, one after the other.
+        // Without striping, every bookie holds all entries of its segment consecutively.
         let last = entries.clone().take(self.batch).last().unwrap_or(first);
         let views = self.read(verifier, at, first, last).await?;
         entries.take(views.len()).for_each(drop);
         Ok(views)
     }
 
-    /// Entries `first..=last` of one segment, as many as one answer brings, from the first replica that has the first one.
+    /// Reads the entries `first..=last` of one segment, as many as fit into one response, from the first replica that
+    /// has `first`.
     async fn read(
         &self,
         verifier: &Verifier,
@@ -116,7 +117,8 @@ impl Copier<'_> {
         let mut failed = CopyError::NoSource { entry: first };
         let (itself, others): (Vec<&BookieId>, Vec<&BookieId>) =
             self.quorums.write_set(first).map(|position| &ensemble[position]).partition(|bookie| *bookie == target);
-        // Last the one that lacks some of them: of those it has, it may be the only holder. One that leaves still helps.
+        // The target is asked last: it may be the only holder of the entries that it still has. A bookie that is being
+        // removed is a valid source too.
         for bookie in others.into_iter().chain(itself) {
             if self.sources.presence(bookie) == Presence::Gone {
                 continue;
@@ -139,7 +141,7 @@ impl Copier<'_> {
                     Ok(view) => views.push(view),
                     Err(source) => {
                         failed = CopyError::BadEntry { entry: EntryId(entry), bookie: bookie.clone(), source };
-                        // What came before it is good.
+                        // The entries before the bad one are valid.
                         break;
                     }
                 }
@@ -170,7 +172,7 @@ impl Copier<'_> {
             access
                 .add(AddOp { ledger: self.ledger, entry, key, recovery: true, bytes, owner: 0, seat: Seat(0) }, &sink);
         }
-        // The bookie may drop its side without a word, but not if it is we who keep the sender alive.
+        // If the bookie drops its reference without answering, the receiver notices only if this reference is gone too.
         drop(sink);
         let mut written = 0;
         while let Some(AddDone { entry, result, .. }) = ends.recv().await {
@@ -187,13 +189,13 @@ impl Copier<'_> {
     }
 }
 
-/// Brings the ends of adds to the copier.
+/// Forwards the results of adds to the copier.
 struct Ends(mpsc::UnboundedSender<AddDone>);
 
 impl AddSink for Ends {
     fn added(&self, done: Vec<AddDone>) {
         for done in done {
-            // A copier that has failed does not care any more.
+            // The send fails only if the copier has already failed.
             let _ = self.0.send(done);
         }
     }

@@ -1,4 +1,4 @@
-//! Decides what becomes of a ledger that was worked on, and when it is looked at again.
+//! Decides what happens to a ledger after a repair attempt, and when it is tried again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,23 +7,23 @@ use bookkeeper_proto::LedgerId;
 
 use crate::auditor::Now;
 
-/// How long ledgers wait.
+/// How long a ledger is deferred before the next attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct Waits {
-    /// `openLedgerRereplicationGracePeriod`: how long the writer of an open ledger may take to replace bookies that are gone.
+    /// `openLedgerRereplicationGracePeriod`: how long the writer of an open ledger has to replace lost bookies.
     pub open_ledger: Duration,
-    /// `rwRereplicateBackoffMs`: after the first failure of a ledger; it doubles with each further one.
+    /// `rwRereplicateBackoffMs`: the backoff after a ledger's first failure. It doubles with each further failure.
     pub first_failure: Duration,
-    /// `lockReleaseOfFailedLedgerGracePeriod`: what it grows to.
+    /// `lockReleaseOfFailedLedgerGracePeriod`: the maximum backoff.
     pub longest_failure: Duration,
 }
 
-/// How a look at a ledger ended.
+/// The result of an attempt to repair a ledger.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// Nothing is missing, or the ledger is gone.
     Complete,
-    /// The ledger is open, and bookies that its writer adds to are gone.
+    /// The ledger is open, and its current ensemble has lost bookies.
     OpenWithoutBookies,
     /// Something is missing and cannot be copied now.
     Incomplete,
@@ -32,22 +32,22 @@ pub enum Outcome {
 /// What to do with a ledger's lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
-    /// The mark goes, and the lock with it.
+    /// Remove the marker and release the lock.
     Finish,
-    /// Nobody else is to work on it either until it is due.
+    /// Keep the lock, so that no other worker tries the ledger before it is due.
     Hold,
 }
 
 /// What to do with a ledger that is due.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Due {
-    /// Its writer had time enough: look again, and recover it if it is still open and without bookies.
+    /// The writer's grace period is over: check again, and recover the ledger if it is still open with lost bookies.
     Recover(LedgerId),
-    /// Anybody may try again.
+    /// Release the lock, so that any worker may try again.
     Release(LedgerId),
 }
 
-/// Ledgers that are locked and wait, and how often each has failed.
+/// The locked ledgers that wait for a later attempt, and the failure count of each ledger.
 pub struct Deferrals {
     waits: Waits,
     waiting: BTreeMap<LedgerId, (Now, Wait)>,
@@ -65,6 +65,8 @@ impl Deferrals {
         Self { waits, waiting: BTreeMap::new(), failures: BTreeMap::new() }
     }
 
+    /// Records the outcome of a repair attempt, defers the ledger if it is not complete, and returns what to do with
+    /// its lock.
     pub fn decide(&mut self, now: Now, ledger: LedgerId, outcome: Outcome) -> Order {
         match outcome {
             Outcome::Complete => {
@@ -87,7 +89,7 @@ impl Deferrals {
         }
     }
 
-    /// A ledger whose time has come; it does not wait any more.
+    /// Removes and returns a ledger whose wait is over.
     pub fn due(&mut self, now: Now) -> Option<Due> {
         let first = self.waiting.iter().find(|(_, (at, _))| *at <= now);
         let (ledger, wait) = first.map(|(ledger, (_, wait))| (*ledger, *wait))?;
@@ -120,7 +122,7 @@ mod tests {
         assert_eq!(deferrals.due(seconds(40)), Some(Due::Recover(a)));
         assert_eq!(deferrals.due(seconds(40)), Some(Due::Release(b)));
         assert_eq!((deferrals.next_at(), deferrals.due(seconds(99))), (None, None));
-        // Each further failure takes twice as long, up to a limit, until the ledger is complete once.
+        // Each further failure doubles the backoff up to the limit, until a repair completes the ledger.
         for (now, until) in [(100, 110), (200, 220), (300, 340), (400, 460), (500, 560)] {
             deferrals.decide(seconds(now), b, Outcome::Incomplete);
             assert_eq!(deferrals.next_at(), Some(seconds(until)));

@@ -1,12 +1,12 @@
-//! Spreads bytes over time.
+//! The rate limit of re-replication.
 
 use std::time::Duration;
 
-/// Lets through so many bytes a second, in the long run: what is taken at once is waited for before the next is taken.
+/// Limits the average bytes per second. A batch passes at once, and the next batch waits for the time that it used.
 #[derive(Debug)]
 pub(super) struct Pace {
     bytes_per_second: Option<u64>,
-    /// Before this moment nothing more goes through.
+    /// The earliest time at which the next batch may pass.
     free_at: Duration,
 }
 
@@ -16,7 +16,7 @@ impl Pace {
         Self { bytes_per_second, free_at: Duration::ZERO }
     }
 
-    /// How long to wait before these bytes may go.
+    /// Charges `bytes` and returns how long to wait before sending them.
     pub(super) fn take(&mut self, now: Duration, bytes: u64) -> Duration {
         let Some(rate) = self.bytes_per_second else { return Duration::ZERO };
         let start = self.free_at.max(now);

@@ -1,4 +1,4 @@
-//! Gives one ledger its replicas back.
+//! Restores the missing replicas of one ledger.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,10 +22,11 @@ use crate::nodes::{NodeError, UnderReplication};
 use crate::sites::Sites;
 use crate::stats::{Stats, count};
 
-/// How often a ledger is looked at again after something was repaired. Each time but the last something was.
+/// Maximum rounds of inspecting and repairing one ledger. Another round follows only if the previous one repaired
+/// something.
 const MAX_ROUNDS: usize = 8;
 
-/// How often metadata that others change at the same time are tried again.
+/// Maximum attempts of a contended metadata update.
 const MAX_TRIES: usize = 32;
 
 /// Repairs ledgers of one cluster, one after the other.
@@ -39,15 +40,15 @@ pub struct Repairer {
     pace: Pace,
     rng: StdRng,
     began: Instant,
-    /// Bookies that are to be emptied.
+    /// Bookies whose replicas must be moved to other bookies.
     leaving: Vec<BookieId>,
 }
 
-/// What became of a ledger.
+/// The result of repairing a ledger.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Repaired {
     pub outcome: Outcome,
-    /// Places that got their entries.
+    /// Number of fragments that were repaired.
     pub fragments: usize,
     pub entries: usize,
 }
@@ -58,27 +59,28 @@ pub enum RepairError {
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error(
-        "too few bookies are free for segment {segment_at}: the others hold it already, or stand where the placement policy does \
-         not want them"
+        "too few bookies are free for segment {segment_at}: the others hold it already, or are where the placement policy does \
+         not allow a replica"
     )]
     NoTarget { segment_at: i64 },
-    #[error("the ledger's metadata hold quorums that make no sense")]
+    #[error("the ledger's metadata has invalid quorum sizes")]
     BadQuorums,
     #[error("cannot copy segment {segment_at} to bookie {target}")]
     Copy { segment_at: i64, target: BookieId, source: CopyError },
     #[error(transparent)]
     Nodes(#[from] NodeError),
-    #[error("the lock of the ledger is not ours any more: another may delete what was copied")]
+    #[error("the ledger's replication lock was lost, so garbage collection may delete the copied entries")]
     LockLost,
-    #[error("somebody else changes the ledger's metadata at the same time")]
+    #[error("the ledger's metadata was changed concurrently")]
     Changed,
     #[error("cannot recover the open ledger")]
     Recover(#[source] LedgerError),
-    #[error("the open ledger cannot be recovered: it lies at `{path}`, where the ledger client does not look")]
+    #[error("the open ledger cannot be recovered: its metadata is at `{path}`, a path that the ledger client does not support")]
     CannotRecover { path: String },
 }
 
 impl Repairer {
+    /// Creates a repairer with the placement policy, batch size and rate limit of `config`.
     pub fn new(catalog: Catalog, bookies: Arc<dyn Bookies>, config: &WorkerConfig, stats: Arc<Stats>) -> Repairer {
         Repairer {
             catalog,
@@ -94,32 +96,32 @@ impl Repairer {
         }
     }
 
-    /// Takes everything from these bookies, as if they were gone; those that run are read nevertheless.
+    /// Treats these bookies as lost, so that all their replicas are moved. Those that are running are still read from.
     #[must_use]
     pub fn without(mut self, bookies: Vec<BookieId>) -> Repairer {
         self.leaving = bookies;
         self
     }
 
-    /// Chooses new bookies by this generator; without one, by one of its own.
+    /// Uses `rng` to choose replacement bookies, instead of a generator seeded by the operating system.
     #[must_use]
     pub fn choosing_by(mut self, rng: StdRng) -> Repairer {
         self.rng = rng;
         self
     }
 
-    /// Looks for what is missing of a ledger and copies it, until nothing is missing any more. The caller's session holds the
+    /// Inspects a ledger and copies its missing fragments until none is missing. The caller's session must hold the
     /// ledger's lock: see [`Locks`](crate::Locks).
     ///
-    /// A ledger that is not closed and has lost bookies of its last segment is closed by recovery if `may_recover`, which fences its
-    /// writer.
+    /// If `may_recover` is set, a ledger that is not closed and has lost bookies in its last segment is closed by
+    /// recovery, which fences its writer.
     /// # Errors
-    /// The first of what kept a fragment from being copied; the others were copied nevertheless.
+    /// The first error that prevented a fragment from being copied. The other fragments are still copied.
     pub async fn repair(&mut self, ledger: LedgerId, may_recover: bool) -> Result<Repaired, RepairError> {
         let mut done = Repaired { outcome: Outcome::Incomplete, fragments: 0, entries: 0 };
         for _ in 0..MAX_ROUNDS {
             let Some(found) = self.catalog.find(ledger).await? else {
-                // Deleted: nobody misses it.
+                // A deleted ledger needs no repair.
                 done.outcome = Outcome::Complete;
                 return Ok(done);
             };
@@ -157,8 +159,8 @@ impl Repairer {
         Ok(done)
     }
 
-    /// One segment after the other; one that fails does not stop those behind it. `bookies`: those that may hold entries
-    /// afterwards, and those that may be read.
+    /// Repairs the segments one after another; a failure does not stop later segments. `bookies` is the bookies that
+    /// may receive entries, and those that may be read.
     async fn repair_all(
         &mut self,
         ledger: LedgerId,
@@ -186,8 +188,8 @@ impl Repairer {
             let admitted = sites.admitted(&found.metadata, &bookies.0.writable);
             let mut chosen = sites.successors(quorums, ensemble, &positions, &admitted, &mut self.rng);
             if chosen.len() < positions.len() && admitted.len() < bookies.0.writable.len() {
-                // A replica in the wrong place is better than none.
-                tracing::warn!(%ledger, "the groups that a ledger is kept to have too few bookies: looking among all");
+                // A replica outside the isolation groups is better than none.
+                tracing::warn!(%ledger, "the ledger's isolation groups have too few bookies; choosing among all bookies");
                 chosen = sites.successors(quorums, ensemble, &positions, &bookies.0.writable, &mut self.rng);
             }
             let has_enough = chosen.len() == positions.len();
@@ -204,7 +206,8 @@ impl Repairer {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Spreads the replicas of a closed ledger as the policy asks for, if that is wanted and possible.
+    /// Moves the replicas of a closed ledger so that it adheres to the placement policy, if that is enabled and
+    /// possible.
     async fn move_apart(
         &mut self,
         ledger: LedgerId,
@@ -227,8 +230,8 @@ impl Repairer {
         Ok(())
     }
 
-    /// Gives places their entries: to the bookie that has the place, or to another one, which takes it over. A place
-    /// that cannot get them now does not keep the others from theirs.
+    /// Copies each fragment to its target, which is either its current bookie or a replacement, and records the
+    /// replacements in the metadata. A fragment that fails does not stop the others.
     async fn give(
         &mut self,
         ledger: LedgerId,
@@ -268,7 +271,7 @@ impl Repairer {
             }
         }
         done.fragments += refilled;
-        // Only now: whoever reads the metadata finds the entries.
+        // The metadata is updated only after the copies, so that every reader of it finds the entries.
         self.take_over(ledger, found.clone(), &takeovers).await?;
         done.fragments += takeovers.len();
         failed.map_or(Ok(()), Err)
@@ -278,7 +281,7 @@ impl Repairer {
         if takeovers.is_empty() {
             return Ok(());
         }
-        // A bookie's garbage collection takes the lock, too, before it deletes what metadata do not name.
+        // A bookie's garbage collection takes the same lock before it deletes a ledger whose metadata does not name it.
         if !UnderReplication::new(self.catalog.store.clone(), &self.catalog.root).holds(ledger).await? {
             return Err(RepairError::LockLost);
         }
@@ -287,13 +290,13 @@ impl Repairer {
             if self.catalog.replace(&found, &changed).await? {
                 return Ok(());
             }
-            // The writer may have added a segment meanwhile, or the answer got lost: decide again.
+            // The writer may have added a segment, or the response was lost. Read the metadata and decide again.
             found = self.catalog.find(ledger).await?.ok_or(RepairError::Changed)?;
         }
         Err(RepairError::Changed)
     }
 
-    /// Closes a ledger whose writer has had time enough.
+    /// Closes an open ledger by recovery after its writer's grace period.
     async fn recover(&self, ledger: LedgerId, found: &Found) -> Result<(), RepairError> {
         let root = LedgersRoot::default();
         if self.catalog.root != root || found.path != root.ledger(ledger) {
@@ -315,7 +318,7 @@ impl Repairer {
         };
         let ledgers = Ledgers::new(self.catalog.store.clone(), reached, config, StdRng::from_os_rng());
         let handle = ledgers.open_recover(ledger).await.map_err(RepairError::Recover)?;
-        info!(%ledger, last_entry = %handle.last_confirmed, "an open ledger without bookies was recovered");
+        info!(%ledger, last_entry = %handle.last_confirmed, "recovered an open ledger whose writer did not replace lost bookies");
         Ok(())
     }
 }

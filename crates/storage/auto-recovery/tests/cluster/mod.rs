@@ -1,5 +1,5 @@
-//! A cluster in this process: a metadata store in memory, bookies on simulated disks behind real ports, daemons with sessions of
-//! their own.
+//! An in-process test cluster: an in-memory metadata store, bookies on simulated disks with real ports, and daemons
+//! with their own sessions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,14 +37,14 @@ impl DiskSpace for FixedSpace {
     }
 }
 
-/// A bookie on a disk in memory. It is started and stopped outside of any runtime.
+/// A bookie on a simulated disk. It must be started and stopped outside any runtime.
 pub(crate) struct Bookie {
     server: Server,
     _storage: Arc<Storage>,
 }
 
 impl Bookie {
-    /// `address`: `None` takes a free port.
+    /// Starts a bookie at `address`, or on a free port if that is `None`.
     pub(crate) fn start(seed: u64, address: Option<&str>) -> Bookie {
         let folder = LogFolder { path: "/log".to_owned(), disk: Ok(Arc::new(SimDisk::new(seed))) };
         let log = BookieConfig { segment_bytes: 16 << 20, reserve_bytes: 0, ..BookieConfig::default() };
@@ -61,7 +61,7 @@ impl Bookie {
 pub(crate) struct Cluster {
     runtime: Runtime,
     store: Arc<MemoryStore>,
-    /// By index; `None`: it does not run.
+    /// The bookies by index; `None` for one that is stopped.
     pub(crate) bookies: Vec<Option<Bookie>>,
     pub(crate) addresses: Vec<String>,
 }
@@ -124,7 +124,7 @@ impl Cluster {
         self.block_on(self.store.delete(&path, Expected::Any)).unwrap();
     }
 
-    /// The bookie stops, and everybody knows it.
+    /// Stops a bookie and removes its registration.
     pub(crate) fn kill(&mut self, index: usize) {
         self.bookies[index].take().unwrap().server.shutdown();
         self.unregister(index);
@@ -143,7 +143,7 @@ impl Cluster {
         Arc::new(RemoteBookies::new(store, LedgersRoot::default(), RemoteConfig::default(), runtime))
     }
 
-    /// Says where bookies stand, in the order of their indexes.
+    /// Writes the rack configuration, with one rack per bookie in index order.
     pub(crate) fn put_racks(&self, racks: &[&str]) {
         let racks = self.addresses.iter().zip(racks);
         let racks: Vec<String> = racks.map(|(id, rack)| format!(r#""{id}": {{"rack": "{rack}"}}"#)).collect();
@@ -181,12 +181,12 @@ impl Cluster {
         running.store.lose_session();
     }
 
-    /// For a repairer without a worker.
+    /// Locks a ledger, for tests that use a repairer without a worker.
     pub(crate) fn lock(&self, ledger: LedgerId) {
         assert!(self.block_on(Locks::new(self.nodes(), "test".to_owned(), 0).claim(ledger)).unwrap());
     }
 
-    /// The next auditor makes all checks at once.
+    /// Resets the check times, so that the next auditor runs all checks immediately.
     pub(crate) fn forget_checks(&self) {
         self.block_on(async {
             for check in Check::ALL {
@@ -199,7 +199,7 @@ impl Cluster {
         self.block_on(self.nodes().trigger_audit()).unwrap();
     }
 
-    /// Runs the daemons until something holds.
+    /// Runs the daemons until the condition holds.
     #[track_caller]
     pub(crate) fn wait(&self, what: &str, mut holds: impl AsyncFnMut(&Cluster) -> bool) {
         let waiting = async {
@@ -223,7 +223,7 @@ impl Cluster {
         self.block_on(self.catalog().find(ledger)).unwrap().unwrap().metadata
     }
 
-    /// A closed ledger over the first bookies; entry `n` is `payload n`.
+    /// Writes a closed ledger on the first bookies. Entry `n` contains `payload n`.
     pub(crate) fn write_ledger(&self, ensemble: usize, write: u32, entries: usize) -> LedgerId {
         self.write_ledger_over(&(0..ensemble).collect::<Vec<_>>(), write, entries)
     }
@@ -232,7 +232,7 @@ impl Cluster {
         self.write(indexes, write, write, entries, true)
     }
 
-    /// A ledger whose writer has gone without closing it.
+    /// Writes a ledger and abandons it without closing it.
     pub(crate) fn write_open_ledger(&self, ensemble: usize, write: u32, ack: u32, entries: usize) -> LedgerId {
         self.write(&(0..ensemble).collect::<Vec<_>>(), write, ack, entries, false)
     }
@@ -252,7 +252,7 @@ impl Cluster {
             for entry in 0..entries {
                 written.add(payload(entry as i64)).unwrap();
             }
-            // Until every bookie has answered, not only an ack quorum.
+            // Wait until every bookie has answered, not only an ack quorum.
             for _ in 0..entries * write as usize {
                 written.progress().await;
             }
@@ -271,7 +271,7 @@ impl Cluster {
         })
     }
 
-    /// Gives entries to a bookie, past any ledger's writer.
+    /// Writes entries directly to a bookie, bypassing the ledger's writer.
     pub(crate) fn give(&self, index: usize, entries: &[Bytes]) {
         self.block_on(async {
             let bookie = self.bookies().reach(&self.id(index)).await.unwrap();
@@ -288,7 +288,7 @@ impl Cluster {
         });
     }
 
-    /// Every bookie that the ledger's metadata name holds every entry that it should, and runs.
+    /// Asserts that every bookie in the ledger's metadata is running and holds all entries of its fragments.
     pub(crate) fn check_every_replica(&self, ledger: LedgerId, entries: usize) {
         let metadata = self.metadata(ledger);
         let digester = Digester::new(metadata.digest.unwrap(), b"secret");

@@ -1,7 +1,9 @@
+//! Scripted tests of the auditor's state machine.
+
 use super::*;
 
-/// Plays a script against an auditor that starts at 0 s with a delay of 60 s, a look at bookies every 1000 s and a check of all
-/// ledgers' fragments 500 s from the start on; compares what it asks for.
+/// Runs a script and compares the effects. The auditor starts at 0 s with a recovery delay of 60 s, a bookie check
+/// every 1000 s, and its first fragment check at 500 s.
 #[track_caller]
 fn check(script: &str, expected: &str) {
     let seconds = Duration::from_secs;
@@ -13,10 +15,11 @@ fn check(script: &str, expected: &str) {
     assert_eq!(play(auditor, script), expected, "{script}");
 }
 
-/// What an auditor that starts at 0 s asks for: `index`, `mark ab`, `check`, `wake 60`.
+/// Runs a script and returns the auditor's effects: `index`, `mark ab`, `check`, `wake 60`.
 ///
-/// `@9` moves the clock to 9 s; `=abc`: these bookies are registered; `delay 5`; `off`, `on`: the switch; `index abc`: the index
-/// is done and names these bookies; `marked`, `checked`, `failed`: ends of jobs.
+/// `@9` sets the clock to 9 s; `=abc`: these bookies are registered; `delay 5` writes the recovery delay; `off` and
+/// `on` disable and enable auto-recovery; `index abc`: the index is complete and names these bookies; `marked`,
+/// `checked` and `failed` are job results.
 fn play(mut auditor: Auditor, script: &str) -> String {
     let seconds = Duration::from_secs;
     let mut now = seconds(0);
@@ -56,7 +59,7 @@ fn play(mut auditor: Auditor, script: &str) -> String {
     asked.join(", ")
 }
 
-/// The first look, at which nothing is missing.
+/// The first audit, in which no bookie is missing.
 const START: &str = "=abc; index abc";
 
 #[test]
@@ -64,18 +67,18 @@ fn lost_bookies() {
     let after_start = |script: &str, expected: &str| {
         check(&format!("{START}; {script}"), &format!("index, wake 500{expected}"));
     };
-    // Gone for the whole delay.
+    // The bookie is missing for the whole delay.
     after_start("@10; =ab; @69; @70; index abc; marked", ", wake 500, wake 70, wake 70, index, mark c, wake 500");
-    // Back before: nothing happens, and the next absence counts from its own beginning.
+    // The bookie returns in time: nothing happens, and its next absence starts a new delay.
     after_start("=ab; @59; =abc; @100; =ab; @159", ", wake 60, wake 60, wake 500, wake 500, wake 160, wake 160");
-    // Back while the metadata are read.
+    // The bookie returns while the metadata is being read.
     after_start("=ab; @60; =abc; index abc", ", wake 60, index, wake 500");
-    // More than one: at once.
+    // With more than one bookie missing, there is no delay.
     after_start("=a; index abc; marked", ", index, mark bc, wake 500");
     after_start("=ab; @20; =a; index abc", ", wake 60, wake 60, index, mark bc");
-    // One that no ledger needs.
+    // No ledger uses the missing bookie.
     after_start("=ab; @60; index ab", ", wake 60, index, wake 500");
-    // Marked, back, and gone again.
+    // The bookie is marked, returns, and disappears again.
     after_start(
         "=ab; @60; index abc; marked; =abc; =ab; @120",
         ", wake 60, index, mark c, wake 500, wake 500, wake 120, index",
@@ -84,7 +87,7 @@ fn lost_bookies() {
 
 #[test]
 fn bookies_that_went_while_there_was_no_auditor() {
-    // The delay counts from when they are missed.
+    // The delay starts when the auditor notices the absence.
     check("=ab; index abc; @60; index abc; marked", "index, wake 60, index, mark c, wake 500");
     check("=a; index abc", "index, mark bc");
     check("=ab; index abc; =abc", "index, wake 60, wake 500");
@@ -92,15 +95,15 @@ fn bookies_that_went_while_there_was_no_auditor() {
 
 #[test]
 fn nobody_is_marked_without_a_complete_view() {
-    // No bookie at all: rather our view that is wrong.
+    // If no bookie is registered, the auditor distrusts its own view.
     check("=; @2000; =abc", "index");
     check("=abc; index abc; =; @100", "index, wake 500");
     check("=abc; =; index abc", "index");
     // The index failed, and is tried again after a pause.
     check("=ab; failed; @9; @10; index abc", "index, wake 10, wake 10, index, wake 70");
-    // Marking failed: all of it again, with a new index.
+    // After marking fails, the whole audit is repeated with a new index.
     check("=a; index abc; failed; @10; index abc; marked", "index, mark bc, wake 10, index, mark bc, wake 500");
-    // Ends of jobs that nobody asked for.
+    // Results of jobs that were not requested are ignored.
     check(
         "=abc; index abc; index xyz; marked; checked; failed",
         "index, wake 500, wake 500, wake 500, wake 500, wake 500",
@@ -111,7 +114,7 @@ fn nobody_is_marked_without_a_complete_view() {
 fn the_switch_stops_everything_and_loses_nothing() {
     check("off; =abc; on", "index");
     check("=abc; index abc; off; =ab; @2000; on; index abc", "index, wake 500, index, mark c");
-    // Switched off while the metadata are read.
+    // Auto-recovery is disabled while the metadata is being read.
     check("=a; off; index abc; on", "index, index");
 }
 
@@ -120,16 +123,16 @@ fn asking_for_an_audit() {
     let after_start = |script: &str, expected: &str| {
         check(&format!("{START}; {script}"), &format!("index, wake 500{expected}"));
     };
-    // Nothing is missing: one look, and that is it.
+    // If nothing is missing, a single scan is enough.
     after_start("delay 60; index abc", ", index, wake 500");
-    // No delay counts.
+    // A requested audit skips the delay.
     after_start("=ab; delay 60; index abc; marked", ", wake 60, index, mark c, wake 500");
-    // Marked once: their ledgers are marked again, in case that somebody has written new ones.
+    // The ledgers of bookies that were already marked are marked again, in case new ledgers were written.
     after_start("=a; index abc; marked; delay 60; index abc", ", index, mark bc, wake 500, index, mark bc");
-    // While the ledgers are marked: that is another wish, and one that outlives a failure.
+    // A request during marking starts another audit, and a request survives a failure.
     after_start("=a; index abc; delay 60; marked", ", index, mark bc, index");
     after_start("=ab; delay 60; index abc; failed; @10", ", wake 60, index, mark c, wake 10, index");
-    // Another delay counts at once, also for those that are missing already.
+    // A new delay applies immediately, including to bookies that are already missing.
     after_start("=ab; @30; delay 40; @40", ", wake 60, wake 60, wake 40, index");
     after_start("=ab; delay 0", ", wake 60, index");
 }
@@ -137,7 +140,7 @@ fn asking_for_an_audit() {
 #[test]
 fn looks_from_time_to_time() {
     check("=abc; index abc; @500; checked; @1000; index abc", "index, wake 500, check, wake 1000, index, wake 2000");
-    // One job at a time; a bookie that is lost goes first afterwards.
+    // Only one job runs at a time, and a lost bookie has priority afterwards.
     check("=abc; index abc; @500; =a; checked; index abc", "index, wake 500, check, index, mark bc");
     check("=abc; index abc; @500; failed; @510", "index, wake 500, check, wake 510, check");
 }
@@ -155,11 +158,11 @@ fn every_check_has_its_own_time() {
         let auditor = Auditor::new(seconds(0), config, seconds(60), true, &ago);
         assert_eq!(play(auditor, script), expected, "{checked_ago:?} {script}");
     };
-    // Those that were never made are made at once, one after the other.
+    // Checks that have never run start immediately, one after another.
     check(&[], "=a; index a; checked; checked; checked", "index, check, check Placement, check Replicas, wake 30");
     let ago = [(Check::Fragments, 0), (Check::Placement, 10), (Check::Replicas, 5)];
     check(&ago, "=a; index a; @25; @30; checked; @40", "index, wake 25, check Replicas, wake 40, check Placement");
-    // One that is due is not made while somebody is missing and not marked yet.
+    // A due check waits while the ledgers of a lost bookie are not marked yet.
     check(&ago, "=ab; index ab; =a; @60; index ab", "index, wake 25, wake 25, index, mark b");
 }
 
