@@ -1,4 +1,4 @@
-//! Hashes of passwords as `htpasswd` writes them. The original takes the first two, which are weak by today's measure.
+//! The password hashes that `htpasswd` writes. Pulsar supports only APR1 and DES, which are weak by today's standards.
 
 mod apr1;
 mod des;
@@ -8,12 +8,12 @@ use sha_crypt::{PasswordVerifier as _, ShaCrypt};
 
 use crate::source;
 
-/// A password that was hashed.
+/// A password hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Hash {
     /// `$apr1$SALT$…`, the default of `htpasswd`.
     Apr1(String),
-    /// `crypt(3)` of old: two characters of salt, eleven of hash; `htpasswd -d`.
+    /// Traditional `crypt(3)`: two characters of salt and eleven of hash; `htpasswd -d`.
     Des(String),
     /// `$2y$COST$…`; `htpasswd -B`.
     Bcrypt(String),
@@ -24,7 +24,7 @@ pub(crate) enum Hash {
 }
 
 impl Hash {
-    /// `None`: of another kind.
+    /// Parses a hash. Returns `None` if its format is not supported.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         if let Some(digest) = text.strip_prefix("{SHA}") {
             return source::decode(digest).filter(|digest| digest.len() == SHA1_OUTPUT_LEN).map(Self::Sha1);
@@ -41,7 +41,8 @@ impl Hash {
         Some(kind(text.to_owned()))
     }
 
-    /// Slow on purpose. How long a comparison takes says something of a hash only, from which there is no way back.
+    /// Returns whether `password` matches this hash. It is slow by design. The comparison need not be constant-time,
+    /// because its timing reveals only something about the hash, which cannot be reversed.
     pub(crate) fn is_of(&self, password: &[u8]) -> bool {
         match self {
             Self::Apr1(kept) => *kept == apr1::hash(password, kept.split('$').nth(2).unwrap_or_default()),
@@ -53,14 +54,14 @@ impl Hash {
     }
 }
 
-/// Six bits as a character: the alphabet of `crypt(3)`.
+/// The base64 alphabet of `crypt(3)`, which encodes six bits per character.
 const ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// What the library that the original uses (commons-codec) makes of them.
+    /// The hashes were produced by commons-codec, the library that Pulsar uses.
     #[test]
     fn hashes_of_the_original() {
         for (password, hash) in [
@@ -88,7 +89,7 @@ mod tests {
         }
     }
 
-    /// What `htpasswd` 2.4 writes with `-B`, `-2`, `-5`, `-5 -r 1000` and `-s`.
+    /// The hashes were written by `htpasswd` 2.4 with `-B`, `-2`, `-5`, `-5 -r 1000` and `-s`.
     #[test]
     fn further_hashes_of_htpasswd() {
         for hash in [

@@ -1,4 +1,4 @@
-//! Keys that signatures of tokens are checked with.
+//! The keys that verify JWT signatures.
 
 use p521::ecdsa::signature::Verifier as _;
 use ring::hmac;
@@ -8,17 +8,18 @@ use tls::der::{BIT_STRING, Der, INTEGER, OBJECT_ID, SEQUENCE};
 
 use crate::source;
 
-/// A key knows by itself which algorithms it may be used with: a token's word for it would let its writer choose.
+/// A verification key. Its type determines the algorithms that it accepts; trusting the token's header for that would
+/// let an attacker choose.
 pub(crate) enum Key {
     Secret(Vec<u8>),
     Rsa(PublicKeyComponents<Vec<u8>>),
-    /// The points, uncompressed.
+    /// The elliptic curve variants hold the public point in uncompressed form.
     P256(Vec<u8>),
     P384(Vec<u8>),
     P521(Vec<u8>),
 }
 
-/// Shorter ones can be guessed. RFC 7518, 3.2 and 3.3
+/// The minimum key sizes from RFC 7518, sections 3.2 and 3.3. Shorter keys can be brute-forced.
 const MIN_SECRET_BYTES: usize = 32;
 const RSA_BYTES: std::ops::RangeInclusive<usize> = 256..=1024;
 
@@ -28,12 +29,12 @@ pub(crate) const CURVE_P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01,
 pub(crate) const CURVE_P384: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x22];
 pub(crate) const CURVE_P521: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x23];
 
-/// Why a signature does not hold.
+/// The reason why a signature is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mismatch {
-    /// The key is for other algorithms.
+    /// The key cannot be used with the token's algorithm.
     Algorithm,
-    /// It is too short for this one.
+    /// The key is too short for the token's algorithm.
     Weak,
     Signature,
 }
@@ -53,14 +54,14 @@ impl Key {
         let (kind, curve, key) = key_info(der).ok_or("not a public key in DER or PEM form (`BEGIN PUBLIC KEY`)")?;
         match kind {
             RSA => {
-                let mut numbers = Der(key).expect(SEQUENCE).ok_or("damaged RSA key")?;
-                let (n, e) = numbers.expect(INTEGER).zip(numbers.expect(INTEGER)).ok_or("damaged RSA key")?;
+                let mut numbers = Der(key).expect(SEQUENCE).ok_or("corrupt RSA key")?;
+                let (n, e) = numbers.expect(INTEGER).zip(numbers.expect(INTEGER)).ok_or("corrupt RSA key")?;
                 Self::rsa(n.0, e.0)
             }
             ELLIPTIC_CURVE if curve == CURVE_P256 => Ok(Self::P256(key.to_vec())),
             ELLIPTIC_CURVE if curve == CURVE_P384 => Ok(Self::P384(key.to_vec())),
             ELLIPTIC_CURVE if curve == CURVE_P521 => Ok(Self::P521(key.to_vec())),
-            _ => Err("a public key of another kind than RSA, P-256, P-384 and P-521".into()),
+            _ => Err("unsupported type of public key: expected RSA, P-256, P-384 or P-521".into()),
         }
     }
 
@@ -70,11 +71,12 @@ impl Key {
         if RSA_BYTES.contains(&key.n.len()) {
             Ok(Self::Rsa(key))
         } else {
-            Err(format!("an RSA key of {} bits, 2048 to 8192 are allowed", key.n.len() * 8))
+            Err(format!("an RSA key of {} bits is not supported: expected 2048 to 8192 bits", key.n.len() * 8))
         }
     }
 
-    /// `curve`: as JSON keys name it. `None`: it is not known, or the numbers are not of its length.
+    /// Builds an elliptic curve key from the fields of a JWK. Returns `None` if the curve is unknown or the coordinates
+    /// have the wrong length.
     pub(crate) fn point(curve: &str, x: &[u8], y: &[u8]) -> Option<Self> {
         let point = [&[4], x, y].concat();
         match (curve, x.len(), y.len()) {
@@ -85,7 +87,7 @@ impl Key {
         }
     }
 
-    /// The family as `tokenPublicAlg` names algorithms.
+    /// Returns whether the key belongs to the family of `algorithm`, as named in `tokenPublicAlg`.
     pub(crate) fn is_for(&self, algorithm: &str) -> bool {
         let family: &[&str] = match self {
             Self::Secret(_) => &["HS"],
@@ -95,7 +97,7 @@ impl Key {
         family.iter().any(|family| algorithm.get(..2).is_some_and(|first| first.eq_ignore_ascii_case(family)))
     }
 
-    /// `algorithm`: as the token names it.
+    /// Verifies `signature` over `message`. `algorithm` is the name from the token's header.
     pub(crate) fn verify(&self, algorithm: &str, message: &[u8], signature: &[u8]) -> Result<(), Mismatch> {
         let algorithm = algorithm.to_ascii_uppercase();
         let holds = match self {
@@ -138,27 +140,27 @@ impl Key {
     }
 }
 
-/// Of a secret key.
+/// Returns the error message for a secret key that is too short.
 pub(crate) fn too_short(len: usize) -> String {
     format!(
         "a secret key of {len} bytes is too short, {MIN_SECRET_BYTES} are needed (or the value is the path of a file that does not exist)"
     )
 }
 
-/// What is between the lines of a PEM file. `kind`: `PUBLIC KEY`, `PRIVATE KEY`.
+/// Decodes the body of a PEM block. `kind` is `PUBLIC KEY` or `PRIVATE KEY`.
 pub(crate) fn pem(text: &str, kind: &str) -> Option<Vec<u8>> {
     let (_, rest) = text.split_once(&format!("-----BEGIN {kind}-----"))?;
     let (inner, _) = rest.split_once(&format!("-----END {kind}-----"))?;
     source::decode(&inner.split_whitespace().collect::<String>())
 }
 
-/// SubjectPublicKeyInfo: kind of key, its curve if it has one, the key itself.
+/// Parses a SubjectPublicKeyInfo into the key's algorithm, its curve if it has one, and the key itself.
 fn key_info(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let mut info = Der(der).expect(SEQUENCE)?;
     let mut algorithm = info.expect(SEQUENCE)?;
     let kind = algorithm.expect(OBJECT_ID)?.0;
     let curve = algorithm.expect(OBJECT_ID).map_or(&[][..], |curve| curve.0);
-    // The first byte counts the bits that are left over in the last one.
+    // The first byte is the number of unused bits in the last byte.
     let [0, key @ ..] = info.expect(BIT_STRING)?.0 else { return None };
     Some((kind, curve, key))
 }

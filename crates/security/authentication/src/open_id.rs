@@ -1,7 +1,7 @@
-//! Tokens of issuers that tell their keys by themselves: OpenID Connect.
+//! OpenID Connect: verifies JWTs with the signing keys that their issuer publishes (JWKS).
 //!
-//! Only issuers that the operator has named are ever asked, so there are as many sets of keys as he has named issuers. Whoever
-//! comes while keys are fetched waits and shares them.
+//! Only configured issuers are ever contacted, so the number of cached key sets is bounded by the configuration.
+//! Clients that arrive while keys are being fetched wait for that fetch and share its result.
 
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -19,34 +19,36 @@ use crate::keys::Key;
 use crate::token::{Claims, Token, decode};
 use crate::{BadSettings, Identity, Refused};
 
-/// Settings of issuers. The names of the published keys are in each field's documentation.
+/// The OpenID Connect settings. Each field's documentation names its configuration key.
 #[derive(Clone, Debug)]
 pub struct OpenIdSettings {
     /// `openIDAllowedTokenIssuers`
     pub issuers: Vec<String>,
-    /// `openIDAllowedAudiences`: a token is for one of them.
+    /// `openIDAllowedAudiences`: a token must list one of these.
     pub audiences: Vec<String>,
     /// `openIDRoleClaim`
     pub role_claim: String,
     /// `openIDAcceptedTimeLeewaySeconds`
     pub clock_skew: Duration,
-    /// `openIDTokenIssuerTrustCertsFilePath`: authorities of the issuers' certificates, in PEM; `None`: those of the system.
+    /// `openIDTokenIssuerTrustCertsFilePath`: a PEM file with the CA certificates that verify the issuers. `None`
+    /// selects the system's.
     pub trusted: Option<PathBuf>,
     /// `openIDRequireIssuersUseHttps`
     pub must_be_encrypted: bool,
-    /// `openIDHttpConnectionTimeoutMillis` and `openIDHttpReadTimeoutMillis` together.
+    /// The request timeout: the sum of `openIDHttpConnectionTimeoutMillis` and `openIDHttpReadTimeoutMillis`.
     pub patience: Duration,
     pub upkeep: Upkeep,
 }
 
-/// When keys are asked for again.
+/// The intervals at which an issuer's cached keys are refreshed and expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Upkeep {
     /// `openIDCacheRefreshAfterWriteSeconds`
     pub refresh: Duration,
-    /// `openIDCacheExpirationSeconds`: older keys are worth nothing, also when there are no others.
+    /// `openIDCacheExpirationSeconds`: older keys are not used, even if no new ones can be fetched.
     pub expiry: Duration,
-    /// `openIDKeyIdCacheMissRefreshSeconds`: for a token with an unknown key, an issuer is asked at most so often.
+    /// `openIDKeyIdCacheMissRefreshSeconds`: the minimum interval between fetches that tokens with an unknown key id
+    /// cause.
     pub unknown_key: Duration,
 }
 
@@ -69,10 +71,10 @@ impl Default for OpenIdSettings {
     }
 }
 
-/// After an issuer did not answer, it is left alone for so long.
+/// The minimum delay before a failed fetch from an issuer is retried.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// Sets of keys have a few kilobytes.
+/// The maximum size of an issuer's response. Real key sets have a few kilobytes.
 const ANSWER_BYTES: usize = 1 << 20;
 
 pub(crate) struct OpenId {
@@ -86,7 +88,7 @@ pub(crate) struct OpenId {
 struct Issuer {
     url: String,
     kept: RwLock<Kept>,
-    /// Who holds it may fetch.
+    /// Only the task that holds this lock may fetch the keys.
     turn: Mutex<()>,
 }
 
@@ -99,11 +101,12 @@ struct Kept {
 
 struct IssuedKey {
     id: String,
-    /// The only algorithm that it is meant for, if the issuer says so.
+    /// The only algorithm that the key may be used with, if the issuer specifies one.
     algorithm: Option<String>,
     key: Key,
 }
 
+/// The relevant fields of an issuer's discovery document, `/.well-known/openid-configuration`.
 #[derive(Deserialize)]
 struct About {
     issuer: String,
@@ -112,7 +115,7 @@ struct About {
 
 #[derive(Deserialize)]
 struct KeySet {
-    /// One by one: an issuer may have keys of kinds that are not known here.
+    /// The keys are parsed one by one, because an issuer may also have keys of unsupported types.
     keys: Vec<Value>,
 }
 
@@ -139,13 +142,13 @@ impl OpenId {
         }
         let is_encrypted = |url: &String| url.get(..8).is_some_and(|scheme| scheme.eq_ignore_ascii_case("https://"));
         if let Some(clear) = settings.issuers.iter().find(|url| settings.must_be_encrypted && !is_encrypted(url)) {
-            let why = format!("the issuer {clear} is not asked over https");
+            let why = format!("the issuer {clear} does not use https");
             return Err(BadSettings::Value { key: "openIDAllowedTokenIssuers", why });
         }
         let tls = ClientTls::new(ClientSettings { trusted: settings.trusted.clone(), ..Default::default() });
         let tls = match tls {
             Ok(tls) => Some(tls),
-            // Whoever speaks in clear text only needs none.
+            // No CA certificates are needed if all issuers use plain HTTP.
             Err(_) if settings.trusted.is_none() && !settings.issuers.iter().any(is_encrypted) => None,
             Err(error) => {
                 return Err(BadSettings::Value { key: "openIDTokenIssuerTrustCertsFilePath", why: error.to_string() });
@@ -172,29 +175,29 @@ impl OpenId {
         let issuer = self.issuers.iter().find(|issuer| Some(issuer.url.as_str()) == named);
         let issuer =
             issuer.ok_or_else(|| Refused::new("the token's issuer is not one of openIDAllowedTokenIssuers"))?;
-        let id = token.key_id().ok_or_else(|| Refused::new("the token does not say which key has signed it"))?;
-        // Nobody may have an issuer asked with a token that would not hold anyway.
+        let id = token.key_id().ok_or_else(|| Refused::new("the token has no key id (`kid` header)"))?;
+        // Check the claims first, so that a token that would be rejected anyway cannot trigger a request to the issuer.
         let identity = self.claims.check(&claims, now())?;
         if identity.expires.is_none() {
-            return Err(Refused::new("the token has no end"));
+            return Err(Refused::new("the token has no expiration time (`exp` claim)"));
         }
         let keys = self.keys(issuer, id).await;
         let key = keys.iter().find(|key| key.id == id);
         let key = key.ok_or_else(|| Refused::new("the token's issuer has no such key"))?;
         if key.algorithm.as_deref().is_some_and(|algorithm| !token.is_signed_by(algorithm)) {
-            return Err(Refused::new("the token's algorithm is not one of the key"));
+            return Err(Refused::new("the token's algorithm does not match the key"));
         }
         token.verify(&key.key)?;
         Ok(identity)
     }
 
-    /// The keys of an issuer, fetched if that may bring the one with this id.
+    /// Returns the usable keys of an issuer, fetching them first if they are stale or a fetch might bring the key `id`.
     async fn keys(&self, issuer: &Issuer, id: &str) -> Arc<[IssuedKey]> {
         let kept = issuer.kept();
         let has_key = kept.usable(&self.upkeep, now()).iter().any(|key| key.id == id);
         let turn = match has_key {
             true if !kept.is_to_be_fetched(&self.upkeep, id, now()) => None,
-            // Others go on with the keys that there are.
+            // If another task is already refreshing, continue with the cached keys.
             true => issuer.turn.try_lock().ok(),
             false => Some(issuer.turn.lock().await),
         };
@@ -202,12 +205,12 @@ impl OpenId {
             issuer.change(|kept| kept.tried = Some(now()));
             match self.fetch(&issuer.url).await {
                 Ok(keys) => {
-                    info!(issuer = issuer.url, keys = keys.len(), "fetched the keys of an issuer of tokens");
+                    info!(issuer = issuer.url, keys = keys.len(), "fetched the signing keys of an OpenID Connect issuer");
                     issuer.change(|kept| (kept.keys, kept.fetched) = (keys.into(), Some(now())));
                 }
-                Err(reason) => warn!(issuer = issuer.url, reason, "cannot fetch the keys of an issuer of tokens"),
+                Err(reason) => warn!(issuer = issuer.url, reason, "cannot fetch the signing keys of an OpenID Connect issuer"),
             }
-            // Those who have waited would otherwise try it one after the other.
+            // Restart the retry delay, or the tasks that waited for the lock would each try again in turn.
             issuer.change(|kept| kept.tried = Some(now()));
         }
         issuer.kept().usable(&self.upkeep, now())
@@ -224,19 +227,19 @@ impl OpenId {
         let answer = http_client::send(Request::get(url), self.limits, self.tls.as_ref()).await;
         let answer = answer.map_err(|error| error.to_string())?;
         if !answer.status.is_success() {
-            return Err(format!("it answers {}", answer.status));
+            return Err(format!("the issuer responded with {}", answer.status));
         }
-        serde_json::from_slice(&answer.body).map_err(|_| "it answers something else than was asked".to_owned())
+        serde_json::from_slice(&answer.body).map_err(|_| "the issuer's response is not the expected JSON document".to_owned())
     }
 }
 
 impl About {
     fn place_of_keys(&self, issuer: &str) -> Result<&str, &'static str> {
         if self.issuer != issuer {
-            return Err("it says of itself that it is another");
+            return Err("the discovery document names a different issuer");
         }
         if issuer.starts_with("https://") && !self.jwks_uri.starts_with("https://") {
-            return Err("its keys would come in clear text");
+            return Err("the issuer uses https, but its jwks_uri does not");
         }
         Ok(&self.jwks_uri)
     }
@@ -244,7 +247,7 @@ impl About {
 
 impl Kept {
     fn is_to_be_fetched(&self, upkeep: &Upkeep, id: &str, now: SystemTime) -> bool {
-        // A clock that was set back makes everything old.
+        // If the clock was set back, everything counts as stale.
         let age = |then: Option<SystemTime>| {
             then.map_or(Duration::MAX, |then| now.duration_since(then).unwrap_or(Duration::MAX))
         };
@@ -254,7 +257,7 @@ impl Kept {
         (is_old && tried >= RETRY) || (!is_known && tried >= upkeep.unknown_key)
     }
 
-    /// Keys that are too old are none.
+    /// Returns the keys, or none if they have expired.
     fn usable(&self, upkeep: &Upkeep, now: SystemTime) -> Arc<[IssuedKey]> {
         let age = self.fetched.map(|fetched| now.duration_since(fetched).unwrap_or_default());
         if age.is_some_and(|age| age < upkeep.expiry) { Arc::clone(&self.keys) } else { Arc::default() }
@@ -272,7 +275,7 @@ impl Issuer {
 }
 
 impl IssuedKey {
-    /// `None`: of a kind that is not known here.
+    /// Converts a JWK. Returns `None` if its type is not supported.
     fn read(json: JsonKey) -> Option<Self> {
         let number = |text: &Option<String>| decode(text.as_deref()?);
         let key = match (json.kty.as_str(), json.crv.as_deref()) {

@@ -1,4 +1,4 @@
-//! Users with passwords, in a list as `htpasswd` writes it.
+//! Basic authentication: users and password hashes in the format of `htpasswd`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -10,33 +10,36 @@ use tracing::warn;
 use crate::hashes::Hash;
 use crate::{BadSettings, Identity, Refused, source};
 
-/// Hashing takes as long as the password is.
+/// The maximum password length in bytes, because the time to hash a password grows with its length.
 const MAX_PASSWORD: usize = 1024;
 
-/// Each holds a connection, of which others need some.
+/// The maximum number of password checks that wait to be hashed. Each occupies a connection that other clients may
+/// need.
 const MAX_WAITING: usize = 256;
 
 const KEY: &str = "basicAuthConf";
 
 pub(crate) struct Passwords {
     users: HashMap<String, User>,
-    /// Compared with where there is no user, so that the time of the answer does not tell who exists.
+    /// The hash that is checked for unknown users, so that the response time does not reveal which users exist.
     decoy: Option<Hash>,
-    /// One hash at a time: those who guess get one core at most, and never a thread that serves others.
+    /// Allows one hash at a time, so that password guessing uses at most one core and never a thread that serves
+    /// clients.
     turn: Arc<Mutex<()>>,
     waiting: Semaphore,
 }
 
 struct User {
     hash: Hash,
-    /// A quick hash of the credentials that were right: who comes with them again does not wait behind those who guess.
+    /// A fast HMAC of the password that was verified before. A client that presents it again does not queue behind
+    /// password guessers.
     proven: OnceLock<hmac::Tag>,
-    /// Of the quick hash: the text of the slow one, with its salt.
+    /// The key of that HMAC: the text of the slow hash, including its salt.
     key: hmac::Key,
 }
 
 impl Passwords {
-    /// `value`: as `basicAuthConf` has it.
+    /// Loads the users from `value`, the value of `basicAuthConf`.
     pub(crate) fn new(value: &str) -> Result<Self, BadSettings> {
         if value.trim().is_empty() {
             return Err(BadSettings::Missing { key: KEY, provider: "AuthenticationProviderBasic" });
@@ -54,7 +57,7 @@ impl Passwords {
                 .ok_or_else(|| wrong(format!("line {} is not `USER:HASH`, as htpasswd writes it", at + 1)))?;
             let key = hmac::Key::new(hmac::HMAC_SHA256, hash.as_bytes());
             let Some(hash) = Hash::parse(hash.trim_end().trim_end_matches(':')) else {
-                warn!(user, "this user cannot log in: the password is not hashed as htpasswd does it");
+                warn!(user, "this user cannot log in with basic authentication: the password hash is not in a supported htpasswd format");
                 users.remove(user);
                 continue;
             };
@@ -62,12 +65,12 @@ impl Passwords {
             users.insert(user.to_owned(), User { hash, proven: OnceLock::new(), key });
         }
         if users.is_empty() {
-            warn!("nobody can log in with a password: {KEY} has no line `USER:HASH` as htpasswd writes it");
+            warn!("no user can log in with basic authentication: {KEY} has no `USER:HASH` line in htpasswd format");
         }
         Ok(Self { users, decoy, turn: Arc::default(), waiting: Semaphore::new(MAX_WAITING) })
     }
 
-    /// `credentials`: `user:password`.
+    /// Checks `credentials` of the form `user:password`.
     pub(crate) async fn check(&self, credentials: &[u8]) -> Result<Identity, Refused> {
         let at = credentials.iter().position(|byte| *byte == b':');
         let (user, password) = at.map(|at| (&credentials[..at], &credentials[at + 1..])).unwrap_or_default();
@@ -80,7 +83,7 @@ impl Passwords {
         if is_proven() {
             return Ok(Identity::lasting(user));
         }
-        let _waiting = self.waiting.try_acquire().map_err(|_| Refused::new("too many passwords wait to be checked"))?;
+        let _waiting = self.waiting.try_acquire().map_err(|_| Refused::new("too many password checks are pending"))?;
         let turn = self.turn.clone().lock_owned().await;
         if is_proven() {
             return Ok(Identity::lasting(user));
@@ -141,7 +144,7 @@ mod tests {
 
         let _guessing = passwords.waiting.acquire_many(MAX_WAITING as u32).await.unwrap();
         passwords.check(b"new:secret").await.unwrap();
-        assert_eq!(passwords.check(b"new:x").await.unwrap_err().to_string(), "too many passwords wait to be checked");
+        assert_eq!(passwords.check(b"new:x").await.unwrap_err().to_string(), "too many password checks are pending");
     }
 
     #[test]

@@ -1,19 +1,19 @@
-//! Who may ask in the name of somebody else.
+//! The rules for proxies, which act on behalf of another client, the original principal.
 
 use crate::Refused;
 
-/// Settings of those who pass on what others ask.
+/// The settings for clients that connect through a proxy.
 #[derive(Clone, Debug, Default)]
 pub struct ProxySettings {
     /// `proxyRoles`
     pub roles: Vec<String>,
-    /// `authorizationEnabled`: without it, nobody's name makes a difference, and none is looked at.
+    /// `authorizationEnabled`. Without authorization the original principal makes no difference and is not checked.
     pub are_checked: bool,
-    /// `authenticateOriginalAuthData`: a proxy's word is not enough, it has to pass on the credentials as well.
+    /// `authenticateOriginalAuthData`: a proxy must forward the original principal's credentials, not only its role.
     pub original_proves_itself: bool,
 }
 
-/// Whether somebody who is no proxy may name himself as the one he asks for.
+/// Whether a client that is not a proxy may name its own role as the original principal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnName {
     Allowed,
@@ -31,11 +31,11 @@ impl ProxySettings {
         }
         let original = original.filter(|original| !original.trim().is_empty());
         match (self.is_proxy(role), original) {
-            (true, None) => Err(Refused::new("a proxy has to say for whom it asks")),
-            (true, Some(original)) if self.is_proxy(original) => Err(Refused::new("a proxy asks for another proxy")),
+            (true, None) => Err(Refused::new("a proxy must name the original principal")),
+            (true, Some(original)) if self.is_proxy(original) => Err(Refused::new("the original principal must not be a proxy role")),
             (true, Some(_)) | (false, None) => Ok(()),
             (false, Some(original)) if original == role && own_name == OwnName::Allowed => Ok(()),
-            (false, Some(_)) => Err(Refused::new("it names somebody for whom it asks, and is not one of proxyRoles")),
+            (false, Some(_)) => Err(Refused::new("the client names an original principal, but its role is not one of proxyRoles")),
         }
     }
 }

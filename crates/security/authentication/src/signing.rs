@@ -1,7 +1,7 @@
-//! Keys of one's own and the tokens that they sign: the side of those who give tokens out.
+//! Creates keys and signs JWTs: the issuing side, used by `hulse tokens`.
 //!
-//! As in the original, the key decides which algorithm signs: a secret key and one of RSA by their length, the others by their curve.
-//! [`SigningKey::using`] chooses another.
+//! As in Pulsar, the key determines the default algorithm: secret and RSA keys by their length, elliptic curve keys by
+//! their curve. [`SigningKey::using`] selects another.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,7 +20,7 @@ use crate::keys::{self, CURVE_P256, CURVE_P384, CURVE_P521, ELLIPTIC_CURVE, Key,
 use crate::source::{self, BadSource};
 use crate::token::{Token, check_times, decode, encode};
 
-/// Why a key cannot be made or used. Holds nothing of it.
+/// The reason why a key cannot be created or used. It contains no part of the key.
 #[derive(Debug, thiserror::Error)]
 pub enum BadKey {
     #[error("cannot read the key")]
@@ -51,15 +51,12 @@ enum Signer {
     Secret(Vec<u8>, hmac::Algorithm),
     Rsa(Box<RsaKeyPair>, &'static dyn RsaEncoding),
     Curve(EcdsaKeyPair),
-    /// A curve that `ring` does not have.
+    /// The P-521 curve, which `ring` does not support.
     P521(p521::ecdsa::SigningKey),
 }
 
 impl SigningKey {
-    /// `value`: as `tokenSecretKey` has it: a file, `file:` and `data:` addresses, or base64 text.
-    ///
-    /// # Errors
-    /// [`BadKey`].
+    /// The key cannot be read or is too short.
     pub fn secret(value: &str) -> Result<Self, BadKey> {
         let bytes = source::read(value)?;
         let (algorithm, kind) = match bytes.len() {
@@ -71,10 +68,7 @@ impl SigningKey {
         Ok(SigningKey { algorithm, signer: Signer::Secret(bytes, kind) })
     }
 
-    /// `value`: as [`SigningKey::secret`] takes it, of a private key in PKCS#8 form, DER or PEM.
-    ///
-    /// # Errors
-    /// [`BadKey`].
+    /// The key cannot be read, is corrupt, or is of an unsupported type.
     pub fn private(value: &str) -> Result<Self, BadKey> {
         let bytes = source::read(value)?;
         let unwrapped = std::str::from_utf8(&bytes).ok().and_then(|text| keys::pem(text, "PRIVATE KEY"));
@@ -83,7 +77,7 @@ impl SigningKey {
         match kind {
             RSA => {
                 let pair = RsaKeyPair::from_pkcs8(der);
-                let pair = pair.map_err(|error| format!("an RSA key that cannot be used: {error}"))?;
+                let pair = pair.map_err(|error| format!("unusable RSA key: {error}"))?;
                 let (algorithm, encoding): (_, &dyn RsaEncoding) = match pair.public().modulus_len() {
                     512.. => ("RS512", &signature::RSA_PKCS1_SHA512),
                     384.. => ("RS384", &signature::RSA_PKCS1_SHA384),
@@ -93,34 +87,34 @@ impl SigningKey {
             }
             ELLIPTIC_CURVE if curve == CURVE_P521 => {
                 let key = scalar(key, 66).and_then(|scalar| p521::ecdsa::SigningKey::from_slice(&scalar).ok());
-                Ok(SigningKey { algorithm: "ES512", signer: Signer::P521(key.ok_or("a damaged key")?) })
+                Ok(SigningKey { algorithm: "ES512", signer: Signer::P521(key.ok_or("corrupt private key")?) })
             }
             ELLIPTIC_CURVE => {
-                let scalar = scalar(key, if curve == CURVE_P256 { 32 } else { 48 }).ok_or("a damaged key")?;
-                // Java leaves the public half out, which `ring` wants to see.
+                let scalar = scalar(key, if curve == CURVE_P256 { 32 } else { 48 }).ok_or("corrupt private key")?;
+                // Java omits the public key, which `ring` requires, so it is derived here.
                 let (algorithm, kind, public) = match curve {
                     CURVE_P256 => {
-                        let key = p256::SecretKey::from_slice(&scalar).map_err(|_| "a damaged key")?;
+                        let key = p256::SecretKey::from_slice(&scalar).map_err(|_| "corrupt private key")?;
                         ("ES256", &signature::ECDSA_P256_SHA256_FIXED_SIGNING, key.public_key().to_sec1_bytes())
                     }
                     CURVE_P384 => {
-                        let key = p384::SecretKey::from_slice(&scalar).map_err(|_| "a damaged key")?;
+                        let key = p384::SecretKey::from_slice(&scalar).map_err(|_| "corrupt private key")?;
                         ("ES384", &signature::ECDSA_P384_SHA384_FIXED_SIGNING, key.public_key().to_sec1_bytes())
                     }
-                    _ => return Err("a private key on another curve than P-256, P-384 and P-521".into()),
+                    _ => return Err("unsupported curve of the private key: expected P-256, P-384 or P-521".into()),
                 };
                 let pair = EcdsaKeyPair::from_private_key_and_public_key(kind, &scalar, &public, &SystemRandom::new());
-                let pair = pair.map_err(|error| format!("a key that cannot be used: {error}"))?;
+                let pair = pair.map_err(|error| format!("unusable private key: {error}"))?;
                 Ok(SigningKey { algorithm, signer: Signer::Curve(pair) })
             }
-            _ => Err("a private key of another kind than RSA, P-256, P-384 and P-521".into()),
+            _ => Err("unsupported type of private key: expected RSA, P-256, P-384 or P-521".into()),
         }
     }
 
-    /// The same key, signing with that algorithm.
+    /// Returns the same key, set to sign with `algorithm`.
     ///
     /// # Errors
-    /// [`BadKey::Unusable`]: the key is of another kind, or too short for it.
+    /// [`BadKey::Unusable`]: the key has the wrong type for the algorithm, or is too short for it.
     pub fn using(self, algorithm: &str) -> Result<Self, BadKey> {
         let fitting = match self.signer {
             Signer::Secret(key, _) => WITH_SECRETS
@@ -136,19 +130,20 @@ impl SigningKey {
             }
         };
         let (algorithm, signer) =
-            fitting.ok_or_else(|| format!("{algorithm} does not fit the key, which is one for {}", self.algorithm))?;
+            fitting.ok_or_else(|| format!("{algorithm} does not fit the key, which is for {}", self.algorithm))?;
         Ok(SigningKey { algorithm, signer })
     }
 
-    /// What it signs with: `HS256` and so on.
+    /// Returns the name of the signing algorithm, such as `HS256`.
     pub fn algorithm(&self) -> &'static str {
         self.algorithm
     }
 
-    /// A token of `subject`. `headers`: what its header says besides the algorithm, such as `kid`. `expires`: to the second before.
+    /// Creates a signed JWT for `subject`. `headers` are added to its header besides the algorithm, such as `kid`.
+    /// `expires` is rounded down to the second.
     ///
     /// # Errors
-    /// [`BadKey::Unusable`]: this system gives no random numbers.
+    /// [`BadKey::Unusable`]: the system's random number generator failed.
     pub fn sign(
         &self,
         subject: &str,
@@ -156,7 +151,7 @@ impl SigningKey {
         headers: &[(String, String)],
     ) -> Result<String, BadKey> {
         let text = |text: &str| Value::from(text).to_string();
-        // In the order of the original, so that equal tokens are equal bytes.
+        // The fields are in the same order as in Pulsar, so that both produce identical bytes.
         let headers = headers.iter().filter(|(name, _)| name != "alg");
         let header: String = headers.map(|(name, value)| format!("{}:{},", text(name), text(value))).collect();
         let expires = expires.map(|end| end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
@@ -190,40 +185,40 @@ static WITH_RSA: [(&str, &dyn RsaEncoding); 6] = [
     ("PS512", &signature::RSA_PSS_SHA512),
 ];
 
-const NO_RANDOM: &str = "this system gives no random numbers";
+const NO_RANDOM: &str = "the system's random number generator failed";
 const NO_PRIVATE_KEY: &str =
     "not a private key in PKCS#8 form, DER or PEM (`BEGIN PRIVATE KEY`), or the path of a file that does not exist";
 
-/// A key that tokens are checked with.
+/// A key that verifies tokens.
 pub struct CheckingKey(Key);
 
 impl CheckingKey {
-    /// `value`: as [`SigningKey::secret`] takes it.
+    /// Loads a secret key. `value` locates it as in [`SigningKey::secret`].
     ///
     /// # Errors
-    /// [`BadKey`].
+    /// The key cannot be read or is too short.
     pub fn secret(value: &str) -> Result<Self, BadKey> {
         Ok(CheckingKey(Key::secret(source::read(value)?)?))
     }
 
-    /// `value`: as [`SigningKey::secret`] takes it, of a public key, DER or PEM.
+    /// Loads a public key in DER or PEM. `value` locates it as in [`SigningKey::secret`].
     ///
     /// # Errors
-    /// [`BadKey`].
+    /// The key cannot be read, is corrupt, or is of an unsupported type.
     pub fn public(value: &str) -> Result<Self, BadKey> {
         Ok(CheckingKey(Key::public(&source::read(value)?)?))
     }
 
-    /// Whether tokens of that algorithm can be checked with it.
+    /// Returns whether this key can verify tokens that are signed with `algorithm`.
     pub fn fits(&self, algorithm: &str) -> bool {
-        // The signature is the last thing that is looked at.
+        // The signature is checked last, so a signature mismatch means that algorithm and key length are acceptable.
         self.0.verify(algorithm, b"", b"") == Err(Mismatch::Signature)
     }
 
-    /// The claims of a token that this key's owner has signed and that holds now: JSON, as it was signed.
+    /// Verifies a token and returns its claims as the JSON that was signed.
     ///
     /// # Errors
-    /// [`Refused`].
+    /// The token is malformed, was not signed with this key, or is not valid at `now`.
     pub fn claims(&self, token: &str, now: SystemTime) -> Result<Vec<u8>, Refused> {
         let token = Token::parse(token.as_bytes())?;
         token.verify(&self.0)?;
@@ -232,21 +227,21 @@ impl CheckingKey {
     }
 }
 
-/// The text in the first or second part of a token, which proves nothing. `None`: it is not written as a token is.
+/// Decodes the header or claims part of a token without verifying anything. Returns `None` if it is not base64url.
 pub fn decoded(part: &str) -> Option<Vec<u8>> {
     decode(part)
 }
 
-/// The two halves of a key: PKCS#8, and what goes with it, both DER.
+/// A PKCS#8 private key and its public key, both in DER.
 pub struct KeyPair {
     pub private: Vec<u8>,
     pub public: Vec<u8>,
 }
 
-/// Random bytes, as many as `algorithm` (`HS256` and so on) needs.
+/// Generates a random secret key of the length that `algorithm` needs, such as `HS256`.
 ///
 /// # Errors
-/// [`BadKey::Unusable`].
+/// [`BadKey::Unusable`]: the algorithm does not use a secret key, or the random number generator failed.
 pub fn new_secret_key(algorithm: &str) -> Result<Vec<u8>, BadKey> {
     let len = match algorithm {
         "HS256" => 32,
@@ -259,10 +254,11 @@ pub fn new_secret_key(algorithm: &str) -> Result<Vec<u8>, BadKey> {
     Ok(key)
 }
 
-/// A new key for `algorithm`: `RS256` and so on, `PS…` (the same keys), `ES…`. One of RSA takes a moment.
+/// Generates a key pair for `algorithm`: `RS…`, `PS…` (which use the same keys) or `ES…`. Generating an RSA key is
+/// slow.
 ///
 /// # Errors
-/// [`BadKey::Unusable`].
+/// [`BadKey::Unusable`]: the algorithm does not use a key pair, or key generation failed.
 pub fn new_key_pair(algorithm: &str) -> Result<KeyPair, BadKey> {
     let curve = |kind, prefix: &[u8]| {
         let made = EcdsaKeyPair::generate_pkcs8(kind, &SystemRandom::new()).map_err(|_| NO_RANDOM)?;
@@ -298,16 +294,16 @@ fn encoded(private: &impl EncodePrivateKey, public: &impl EncodePublicKey) -> Re
 }
 
 fn not_made(error: impl std::fmt::Display) -> BadKey {
-    BadKey::Unusable(format!("cannot make a key: {error}"))
+    BadKey::Unusable(format!("cannot generate a key: {error}"))
 }
 
-/// What stands before the point in a SubjectPublicKeyInfo. RFC 5480
+/// The bytes that precede the public point in a SubjectPublicKeyInfo (RFC 5480).
 const P256_INFO: &[u8] =
     b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
 const P384_INFO: &[u8] =
     b"\x30\x76\x30\x10\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x05\x2b\x81\x04\x00\x22\x03\x62\x00";
 
-/// PrivateKeyInfo: kind of key, its curve if it has one, the key itself. RFC 5208
+/// Parses a PrivateKeyInfo (RFC 5208) into the key's algorithm, its curve if it has one, and the key itself.
 fn private_key_info(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let mut info = Der(der).expect(SEQUENCE)?;
     info.expect(INTEGER)?;
@@ -317,7 +313,8 @@ fn private_key_info(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     Some((kind, curve, info.expect(OCTET_STRING)?.0))
 }
 
-/// The number in an ECPrivateKey, in exactly `len` bytes: some writers leave zeros out, others add one. RFC 5915
+/// Returns the scalar of an ECPrivateKey (RFC 5915) in exactly `len` bytes. Some encoders omit leading zeros and others
+/// add one.
 fn scalar(key: &[u8], len: usize) -> Option<Vec<u8>> {
     let mut key = Der(key).expect(SEQUENCE)?;
     key.expect(INTEGER)?;
@@ -327,10 +324,10 @@ fn scalar(key: &[u8], len: usize) -> Option<Vec<u8>> {
     Some(scalar)
 }
 
-/// The system's random numbers, as `rsa` asks for them.
+/// Adapts the system's random number generator to the traits that `rsa` expects.
 struct Random(SystemRandom);
 
-/// There are none.
+/// The error for a failure of the system's random number generator.
 #[derive(Debug, thiserror::Error)]
 #[error("{NO_RANDOM}")]
 struct NoRandom;

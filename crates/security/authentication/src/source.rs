@@ -1,4 +1,4 @@
-//! Where keys and lists of users come from: a file, or the configuration itself.
+//! Reads keys and password lists, either from a file or from the configuration value itself.
 
 use std::path::{Path, PathBuf};
 
@@ -6,13 +6,14 @@ use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 
-/// With and without `=` at the end: people copy both.
+/// Accepts base64 with or without `=` padding, because both forms are common.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// A value that leads to nothing. It may be a secret, so only names of files are told.
+/// A value that cannot be resolved to a key or password list. The value may be a secret, so errors show only file
+/// names.
 #[derive(Debug, thiserror::Error)]
 pub enum BadSource {
     #[error("cannot read the file {}", path.display())]
@@ -21,12 +22,12 @@ pub enum BadSource {
     Neither,
     #[error("there is no such file; if the value is base64 text, put `data:;base64,` before it")]
     NoFile,
-    #[error("what follows `data:` has no comma, or is no base64 text")]
+    #[error("the `data:` URL has no comma, or its content is not valid base64")]
     Data,
 }
 
-/// Reads what `value` stands for, in the order in which the original tries: `file:` and `data:` addresses, the path of a file, and
-/// base64 text.
+/// Reads the bytes that `value` refers to. The forms are tried in the same order as in Pulsar: a `file:` or `data:`
+/// URL, a file path, and base64 text.
 pub(crate) fn read(value: &str) -> Result<Vec<u8>, BadSource> {
     let value = value.trim();
     if let Some(rest) = value.strip_prefix("data:") {
@@ -46,7 +47,8 @@ pub(crate) fn read(value: &str) -> Result<Vec<u8>, BadSource> {
     decode(value).ok_or(BadSource::Neither)
 }
 
-/// Many paths are base64 text, too: that of a volume which is not mounted would be a key that everybody knows.
+/// Many paths are also valid base64. Without this check, the path of a volume that is not mounted would become a key
+/// that anyone can guess.
 fn looks_like_path(value: &str) -> bool {
     let has_capitals = value.contains(|char: char| char.is_ascii_uppercase());
     !value.ends_with('=') && (value.starts_with('/') || value.contains('/') && !has_capitals)
@@ -60,7 +62,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, BadSource> {
     std::fs::read(path).map_err(|source| BadSource::File { path: path.to_owned(), source })
 }
 
-/// The path in an address: `%20` is a space.
+/// Percent-decodes the path of a `file:` URL.
 fn unescaped(text: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -101,7 +103,7 @@ mod tests {
             ("AQIDBA".to_owned(), Some(vec![1, 2, 3, 4])),
             ("data:;base64,AQID".to_owned(), Some(vec![1, 2, 3])),
             ("data:text/plain;charset=utf-8;base64,AQID".to_owned(), Some(vec![1, 2, 3])),
-            // Without `;` it is a kind of data, not the way they are written.
+            // Without `;`, `base64` is the media type and not the encoding.
             ("data:base64,AQID".to_owned(), Some(b"AQID".to_vec())),
             ("data:AQID".to_owned(), None),
             ("data:;base64,?".to_owned(), None),

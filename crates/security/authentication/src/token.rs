@@ -1,4 +1,4 @@
-//! Signed tokens (JSON Web Tokens): whose they are, and whether they hold.
+//! JWT authentication: parses a JSON Web Token, verifies its signature and claims, and extracts the role.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -17,18 +17,18 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// Settings of tokens, as they are written; an empty text is one that is not set.
+/// The JWT settings as they are configured. An empty string means that the key is not set.
 #[derive(Clone, Debug, Default)]
 pub struct TokenSettings {
-    /// `tokenSecretKey`; wins over the public key.
+    /// `tokenSecretKey`; takes precedence over the public key.
     pub secret_key: String,
     /// `tokenPublicKey`
     pub public_key: String,
-    /// `tokenPublicAlg`; empty: as the key says.
+    /// `tokenPublicAlg`; if empty, it is derived from the key.
     pub public_algorithm: String,
-    /// `tokenAuthClaim`; empty: `sub`.
+    /// `tokenAuthClaim`; if empty, `sub` is used.
     pub role_claim: String,
-    /// `tokenAudienceClaim`; empty: tokens are for everybody.
+    /// `tokenAudienceClaim`; if empty, the audience is not checked.
     pub audience_claim: String,
     /// `tokenAudience`
     pub audience: String,
@@ -36,16 +36,16 @@ pub struct TokenSettings {
     pub clock_skew: Duration,
 }
 
-/// Tokens that one key has signed.
+/// The provider for tokens that are signed with one configured key.
 pub(crate) struct Tokens {
     key: Key,
     claims: Claims,
 }
 
-/// What a token must say, besides being signed.
+/// The requirements on a token's claims.
 pub(crate) struct Claims {
     pub(crate) role: String,
-    /// Claim and value.
+    /// The name of the audience claim, and the accepted audiences.
     pub(crate) audience: Option<(String, Vec<String>)>,
     pub(crate) clock_skew: Duration,
 }
@@ -63,7 +63,7 @@ impl Tokens {
             let key = Key::public(&bytes).map_err(|why| BadSettings::Value { key: name, why })?;
             let algorithm = settings.public_algorithm.trim();
             if !algorithm.is_empty() && !key.is_for(algorithm) {
-                let why = format!("`{algorithm}` is not for the key in tokenPublicKey");
+                let why = format!("`{algorithm}` does not match the key in tokenPublicKey");
                 return Err(BadSettings::Value { key: "tokenPublicAlg", why });
             }
             key
@@ -95,10 +95,10 @@ impl Tokens {
     }
 }
 
-/// A token whose parts are told apart; nothing in it is proved yet.
+/// A token that is split into its parts but not verified yet.
 pub(crate) struct Token<'a> {
     header: Header,
-    /// Header and claims, as they were signed.
+    /// The header and claims exactly as they were signed.
     signed: &'a str,
     claims: &'a str,
     signature: Vec<u8>,
@@ -107,10 +107,10 @@ pub(crate) struct Token<'a> {
 #[derive(Deserialize)]
 struct Header {
     alg: String,
-    /// Which key of several.
+    /// The id of the signing key, if the issuer has several.
     #[serde(default)]
     kid: Option<String>,
-    /// Extensions that must be understood, and are not.
+    /// Critical extensions. None is supported, so a token that lists any is rejected.
     #[serde(default)]
     crit: Option<serde::de::IgnoredAny>,
     #[serde(default)]
@@ -119,8 +119,8 @@ struct Header {
 
 impl<'a> Token<'a> {
     pub(crate) fn parse(token: &'a [u8]) -> Result<Self, Refused> {
-        // Tokens come out of files, with the end of a line.
-        let token = std::str::from_utf8(token).map_err(|_| Refused::new("the token is no text"))?.trim();
+        // Tokens are often read from files and then end with a newline.
+        let token = std::str::from_utf8(token).map_err(|_| Refused::new("the token is not valid UTF-8"))?.trim();
         if token.is_empty() {
             return Err(Refused::new("the token is empty"));
         }
@@ -147,7 +147,7 @@ impl<'a> Token<'a> {
         self.header.kid.as_deref()
     }
 
-    /// Whether it says that it is; that it is so is said by [`Self::verify`].
+    /// Returns whether the header names `algorithm`. Only [`Self::verify`] checks the signature.
     pub(crate) fn is_signed_by(&self, algorithm: &str) -> bool {
         self.header.alg.eq_ignore_ascii_case(algorithm)
     }
@@ -155,14 +155,14 @@ impl<'a> Token<'a> {
     pub(crate) fn verify(&self, key: &Key) -> Result<(), Refused> {
         key.verify(&self.header.alg, self.signed.as_bytes(), &self.signature).map_err(|mismatch| {
             Refused::new(match mismatch {
-                Mismatch::Algorithm => "the token's algorithm is not one of the key",
+                Mismatch::Algorithm => "the token's algorithm does not match the key",
                 Mismatch::Weak => "the key is too short for the token's algorithm",
                 Mismatch::Signature => "the token is signed with another key, or was changed",
             })
         })
     }
 
-    /// As they were written.
+    /// Returns the JSON of the claims exactly as it was written.
     pub(crate) fn claims_text(&self) -> Option<Vec<u8>> {
         decode(self.claims)
     }
@@ -174,7 +174,7 @@ impl<'a> Token<'a> {
     }
 }
 
-/// A part of a token.
+/// Decodes one base64url part of a token.
 pub(crate) fn decode(part: &str) -> Option<Vec<u8>> {
     BASE64URL.decode(part).ok()
 }
@@ -184,7 +184,7 @@ pub(crate) fn encode(part: &[u8]) -> String {
 }
 
 impl Claims {
-    /// `claims`: of a token whose signature holds.
+    /// Checks validity period and audience, and extracts the role. The caller must also verify the token's signature.
     pub(crate) fn check(&self, claims: &Map<String, Value>, now: SystemTime) -> Result<Identity, Refused> {
         let expires = check_times(claims, self.clock_skew, now)?;
         if let Some((claim, allowed)) = &self.audience {
@@ -209,7 +209,8 @@ impl Claims {
     }
 }
 
-/// When the token ends, if it does and has not yet.
+/// Checks the `exp` and `nbf` claims against `now`. Returns the token's expiration time including the clock skew, if it
+/// has one.
 pub(crate) fn check_times(
     claims: &Map<String, Value>,
     clock_skew: Duration,
@@ -226,18 +227,19 @@ pub(crate) fn check_times(
     Ok(expires)
 }
 
-/// A time in seconds. One that cannot be read refuses the token: it would hold for ever.
+/// Reads a claim that holds a time in seconds. An unreadable time rejects the token, which would otherwise be valid
+/// forever.
 fn time(claims: &Map<String, Value>, name: &str) -> Result<Option<SystemTime>, Refused> {
     let seconds = match claims.get(name) {
         None | Some(Value::Null) => return Ok(None),
         Some(Value::String(text)) => text.parse().ok(),
         Some(value) => value.as_f64(),
     };
-    // Beyond that the clock ends, and with it the need to tell times apart.
+    // Times are capped so that they cannot overflow the clock; times that far away need not be told apart.
     let since = seconds.filter(|seconds| *seconds >= 0.0).map(|seconds| Duration::from_secs_f64(seconds.min(1e11)));
     match since.and_then(|since| UNIX_EPOCH.checked_add(since)) {
         Some(time) => Ok(Some(time)),
-        None => Err(Refused::new(format!("the token's claim `{name}` is no time"))),
+        None => Err(Refused::new(format!("the token's claim `{name}` is not a valid timestamp"))),
     }
 }
 

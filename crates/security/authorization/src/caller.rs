@@ -1,7 +1,9 @@
+//! The authenticated principal on whose behalf a request is made.
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Who asks. Made by the doors, once for a connection or a request.
+/// The sender of a request. The listeners create one for each connection or request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     role: Option<Arc<str>>,
@@ -10,23 +12,27 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// `role`: who has proven to be himself, `None` when authentication is off. `original`: for whom a proxy says to ask.
+    /// Creates a caller. `role` is the authenticated role, or `None` if authentication is disabled.
+    /// `original_principal` is the client on whose behalf a proxy acts.
     #[must_use]
     pub fn new(role: Option<Arc<str>>, original: Option<Arc<str>>, address: Option<SocketAddr>) -> Caller {
         Caller { role, original, address }
     }
 
+    /// Returns the authenticated role, or `None` if authentication is disabled. Behind a proxy, this is the proxy's
+    /// role.
     #[must_use]
     pub fn role(&self) -> Option<&str> {
         self.role.as_deref()
     }
 
-    /// The principal behind a proxy. Both have to hold a right: see [`Caller::role`].
+    /// Returns the role of the client behind a proxy. Both it and [`Caller::role`] must have a permission.
     #[must_use]
     pub fn original(&self) -> Option<&str> {
         self.original.as_deref()
     }
 
+    /// Returns the peer address of the caller's connection, if it is known.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.address

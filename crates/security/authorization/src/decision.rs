@@ -1,4 +1,4 @@
-//! Who has which right.
+//! Decides which roles have which permission.
 
 use std::collections::BTreeSet;
 
@@ -7,54 +7,56 @@ use pulsar_proto::TopicName;
 
 use crate::{Caller, NamespaceOperation, Right, TenantOperation, TopicOperation};
 
-/// Settings of authorisation. The names of the published keys are in each field's documentation.
+/// The authorization settings. Each field's documentation names its configuration key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authorization {
     /// `superUserRoles`
     pub super_users: BTreeSet<String>,
-    /// `authorizationAllowWildcardsMatching`: `abc*` and `*abc` stand for all roles that begin or end so.
+    /// `authorizationAllowWildcardsMatching`: a grant to `abc*` or `*abc` applies to all roles that start or end with
+    /// `abc`.
     pub wildcards: bool,
 }
 
-/// What is stored about the object that the right is about. What is missing gives nobody anything.
+/// The stored information about the resource that a permission applies to. Missing information grants nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Facts<'a> {
     pub tenant: Option<&'a TenantInfo>,
-    /// Of the namespace.
+    /// The grants of the namespace.
     pub grants: Option<&'a Grants>,
     pub topic: Option<&'a TopicName>,
-    /// It belongs to the brokers: what they keep there decides over policies, transactions and who owns what.
+    /// Whether the topic belongs to the brokers. Its content controls policies, transactions and ownership, so access
+    /// is more restricted.
     pub is_system_topic: bool,
     pub subscription: Option<&'a str>,
 }
 
-/// Why somebody may not.
+/// The reason why a permission is denied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
     #[error("there is no such tenant")]
     NoTenant,
-    #[error("`{role}` has no such right")]
+    #[error("role `{role}` does not have the required permission")]
     NoRight { role: String },
-    #[error("nobody has said who he is")]
+    #[error("the caller is not authenticated")]
     NoRole,
-    /// The namespace wants names of subscriptions to begin so.
+    /// The namespace requires subscription names to start with the consumer's role.
     #[error("the subscription's name does not begin with the role `{role}`")]
     Prefix { role: String },
 }
 
-/// What it takes, for whoever is no super-user.
+/// The requirement that a role other than a superuser must meet to have a permission.
 enum Takes {
     Nothing,
     SuperUser,
-    /// To administrate the tenant, whatever is granted.
+    /// The role must be a tenant admin; no grant is enough.
     Admin,
-    /// That, or one of these in the whole namespace.
+    /// The role must be a tenant admin or be granted one of these actions on the namespace.
     InNamespace(&'static [&'static str]),
-    /// That, or one of these in the topic.
+    /// The role must be a tenant admin or be granted one of these actions on the topic or its namespace.
     InTopic(&'static [&'static str]),
 }
 
-/// Actions that can be granted, as they are stored.
+/// The actions that can be granted, as they are stored.
 const PRODUCE: &str = "produce";
 const CONSUME: &str = "consume";
 
@@ -105,10 +107,10 @@ fn takes(right: Right, is_system_topic: bool) -> Takes {
 }
 
 impl Authorization {
-    /// Whether `caller` has `right` on what `facts` are about. Behind a proxy, both the proxy and its client have to.
+    /// Checks that `caller` has `permission` on `resource`. Behind a proxy, both the proxy and its client must have it.
     ///
     /// # Errors
-    /// He has not, and why: for the log, and for the code of the answer.
+    /// The permission is denied. The reason is for the log and for choosing the error code of the response.
     pub fn decide(&self, caller: &Caller, right: Right, facts: Facts<'_>) -> Result<(), Denied> {
         if right == Right::Public {
             return Ok(());
@@ -160,13 +162,14 @@ impl Authorization {
     }
 }
 
-/// One `*`, at either end.
+/// Matches a role against a pattern with one `*` at its start or end.
 fn fits(pattern: &str, role: &str) -> bool {
     pattern.strip_suffix('*').is_some_and(|start| role.starts_with(start))
         || pattern.strip_prefix('*').is_some_and(|end| role.ends_with(end))
 }
 
-/// A subscription may be kept for some roles, and its name may have to begin with that of who uses it.
+/// Checks the subscription rules: a subscription may be restricted to certain roles, and its name may have to start
+/// with the consumer's role.
 fn check_subscription(grants: &Grants, role: &str, subscription: &str) -> Result<(), Denied> {
     let roles = grants.subscription_auth_roles.get(subscription).filter(|roles| !roles.is_empty());
     if roles.is_some_and(|roles| !roles.iter().any(|one| one == role)) {

@@ -1,7 +1,19 @@
-//! What somebody may do: callers, rights, and the decision over what operators have granted.
+//! Authorization: callers, permissions, and the decision whether a caller has a permission under the grants that
+//! operators have stored.
 //!
-//! Pure. Who a caller is was found out before, by the doors; policies are handed in by the broker. Nothing here knows a socket,
-//! a frame or a route, and what cannot be decided is refused.
+//! The crate is pure: the listeners have already authenticated the caller, and the broker passes in the policies. It
+//! must not depend on sockets, protocol frames or HTTP routes. Read [`Permission`] and [`Authorization::decide`] first.
+//! The tests are in `decision/tests.rs`.
+//!
+//! # Invariants
+//!
+//! - A route or command exists only together with the permission that it requires.
+//! - Whatever cannot be decided is denied.
+//!
+//! # Where to change what
+//!
+//! - The list of permissions: `permission`.
+//! - Which roles have which permission: `decision`.
 
 mod caller;
 mod decision;

@@ -1,17 +1,18 @@
-//! The rights there are, by the names that the original gives them.
+//! The permissions, named as in Pulsar.
 
 use std::fmt;
 
-/// What a request or a command does, declared beside its definition. Names, and who has each of them, are the original's.
+/// The permission that a request or command requires, declared next to its definition. The names, and which roles have
+/// each permission, follow Pulsar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// Nobody is asked who he is.
+    /// No authentication is required.
     Public,
-    /// Everybody who has said who he is has it.
+    /// Every authenticated caller has this permission.
     Open,
     SuperUser,
     Broker(BrokerOperation),
-    /// Whatever else concerns the tenant.
+    /// Any other operation that requires an admin of the tenant.
     TenantAdmin,
     Tenant(TenantOperation),
     Namespace(NamespaceOperation),
@@ -20,14 +21,14 @@ pub enum Right {
     TopicPolicy(PolicyName, Access),
 }
 
-/// What happens to a policy.
+/// The kind of access to a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,
     Write,
 }
 
-/// Enumerations whose names stand in messages and in the table of rights.
+/// Defines an enum of operations with the names that appear in messages and in the table of permissions.
 macro_rules! named {
     ($(#[$doc:meta])* $kind:ident { $($variant:ident $name:literal,)* }) => {
         $(#[$doc])*
@@ -38,6 +39,7 @@ macro_rules! named {
             #[cfg(test)]
             pub(crate) const ALL: &[$kind] = &[$($kind::$variant,)*];
 
+            /// Returns Pulsar's name of the variant.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self { $($kind::$variant => $name,)* }
@@ -47,7 +49,7 @@ macro_rules! named {
 }
 
 named! {
-    /// On a broker or its cluster.
+    /// An operation on a broker or its cluster.
     BrokerOperation {
         ListBrokers "LIST_BROKERS",
         GetLeaderBroker "GET_LEADER_BROKER",
@@ -117,7 +119,7 @@ named! {
 }
 
 named! {
-    /// Of a namespace or a topic. Some stand for several.
+    /// A namespace or topic policy. Some names cover several policies.
     PolicyName {
         All "ALL",
         AllowClusters "ALLOW_CLUSTERS",
@@ -155,6 +157,7 @@ named! {
 }
 
 impl Access {
+    /// Returns Pulsar's name of the access: `READ` or `WRITE`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

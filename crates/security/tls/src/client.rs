@@ -1,4 +1,4 @@
-//! The side that connects.
+//! The client side of TLS.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,26 +15,27 @@ use crate::trust::{AnyHost, Anybody};
 use crate::upkeep::Upkeep;
 use crate::{Identity, Speaking, TlsError, files};
 
-/// Whom somebody who connects believes, and who he is.
+/// The TLS settings of a client: which servers it trusts, and its own certificate.
 #[derive(Clone, Debug)]
 pub struct ClientSettings {
-    /// PEM: the authorities of servers' certificates. `None`: those that the system trusts.
+    /// A PEM file with the CA certificates that verify servers. `None` selects the system's.
     pub trusted: Option<PathBuf>,
-    /// For servers that ask for a certificate.
+    /// The client certificate for servers that request one (mTLS).
     pub identity: Option<Identity>,
-    /// A server's certificate must name the host that was dialled.
+    /// Whether the server's certificate must match the host name that was connected to.
     pub checks_host: bool,
-    /// `true`: any server is believed, also one that listens in. For trials.
+    /// Whether to accept any server certificate. This allows man-in-the-middle attacks and is meant for testing.
     pub allows_anybody: bool,
     pub speaking: Speaking,
-    /// How often the files are looked at again, when a connection is made. `None`: never.
+    /// The minimum interval between checks for changed files, which run when a connection is made. `None` disables
+    /// reloading.
     pub refresh: Option<Duration>,
-    /// Protocols above TLS, the preferred one first, such as `h2`. Empty: none is negotiated.
+    /// The ALPN protocols in order of preference, such as `h2`. If empty, none is negotiated.
     pub protocols: Vec<Vec<u8>>,
 }
 
 impl Default for ClientSettings {
-    /// Servers of the system's authorities, with their names checked; no certificate of one's own.
+    /// Trusts the system's CA certificates, verifies host names, and presents no client certificate.
     fn default() -> Self {
         Self {
             trusted: None,
@@ -48,14 +49,15 @@ impl Default for ClientSettings {
     }
 }
 
-/// TLS towards servers. Cheap to clone.
+/// A source of TLS connectors for outgoing connections. Cheap to clone.
 #[derive(Clone)]
 pub struct ClientTls {
     made: Arc<Upkeep<TlsConnector>>,
 }
 
 impl ClientTls {
-    /// Reads the files. They are read again when they have changed; what is of no use then is told in the log, and the former stays.
+    /// Reads the files. They are reloaded when they change; if the new files are unusable, that is logged and the
+    /// previous ones stay in use.
     pub fn new(settings: ClientSettings) -> Result<ClientTls, TlsError> {
         let identity = settings.identity.iter().flat_map(|identity| [&identity.certificates, &identity.key]);
         let files = identity.chain(&settings.trusted).cloned().collect();
@@ -63,7 +65,7 @@ impl ClientTls {
         Ok(ClientTls { made: Arc::new(made) })
     }
 
-    /// For the next handshake. It has no time limit of its own.
+    /// Returns the connector for the next handshake. The caller must apply a timeout.
     pub fn connector(&self) -> TlsConnector {
         self.made.get(now())
     }
@@ -101,7 +103,7 @@ fn connector(settings: &ClientSettings) -> Result<TlsConnector, TlsError> {
 
 fn of_the_system() -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    // Some that a system trusts are too old to be read; the others count.
+    // Some of the system's certificates may be too old to parse; they are skipped.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() { Err(TlsError::NoSystemAuthorities) } else { Ok(roots) }
 }

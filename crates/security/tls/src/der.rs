@@ -1,21 +1,28 @@
-//! As much of DER as keys and certificates need.
+//! A minimal DER parser, sufficient for keys and certificates.
 
+/// The tag of an `INTEGER`.
 pub const INTEGER: u8 = 0x02;
+/// The tag of a `BIT STRING`.
 pub const BIT_STRING: u8 = 0x03;
+/// The tag of an `OCTET STRING`.
 pub const OCTET_STRING: u8 = 0x04;
+/// The tag of an `OBJECT IDENTIFIER`.
 pub const OBJECT_ID: u8 = 0x06;
+/// The tag of a `SEQUENCE`.
 pub const SEQUENCE: u8 = 0x30;
+/// The tag of a `SET`.
 pub const SET: u8 = 0x31;
 
-/// Elements that follow one another.
+/// A reader over consecutive DER elements.
 #[derive(Clone, Copy)]
 pub struct Der<'a>(pub &'a [u8]);
 
 impl<'a> Der<'a> {
-    /// The next element, with its tag. `None`: there is none, or it is damaged.
+    /// Reads the next element and returns its tag and content. Returns `None` at the end of the input or if the element
+    /// is malformed.
     pub fn element(&mut self) -> Option<(u8, &'a [u8])> {
         let [tag, first, rest @ ..] = self.0 else { return None };
-        // No tag of more than one byte, and no element without an end, is in what is read here.
+        // Multi-byte tags and indefinite lengths do not occur in keys and certificates.
         if tag & 0x1f == 0x1f || *first == 0x80 {
             return None;
         }
@@ -32,14 +39,15 @@ impl<'a> Der<'a> {
         Some((*tag, content))
     }
 
-    /// The next element with its tag and length, and what is in it, if it has that tag.
+    /// Reads the next element if it has `tag`. Returns its complete encoding, including tag and length, and its
+    /// content.
     pub fn whole(&mut self, tag: u8) -> Option<(&'a [u8], Der<'a>)> {
         let before = self.0;
         let content = self.expect(tag)?;
         Some((&before[..before.len() - self.0.len()], content))
     }
 
-    /// What is in the next element, if it has that tag.
+    /// Reads the next element and returns its content if it has `tag`.
     pub fn expect(&mut self, tag: u8) -> Option<Der<'a>> {
         self.element().filter(|(found, _)| *found == tag).map(|(_, content)| Der(content))
     }

@@ -1,9 +1,11 @@
+//! The errors of loading certificates and keys and of building TLS settings.
+
 use std::path::PathBuf;
 
 use rustls::pki_types::pem;
 use thiserror::Error;
 
-/// Why TLS cannot be had with these settings.
+/// The reason why TLS cannot be set up with the given settings.
 #[derive(Debug, Error)]
 pub enum TlsError {
     #[error("cannot read `{}`", .path.display())]
@@ -30,16 +32,16 @@ pub enum TlsError {
     UnusableCertificate { path: PathBuf, source: rustls::Error },
     #[error("cannot trust a certificate in `{}`", .path.display())]
     UnusableAuthority { path: PathBuf, source: rustls::Error },
-    #[error("clients must show a certificate, but no file names the authorities that are trusted")]
+    #[error("client certificates are required, but no file with trusted CA certificates is configured")]
     NobodyTrusted,
-    #[error("this system names no trusted authorities: name a file with them")]
+    #[error("the system has no trusted CA certificates: configure a PEM file with them")]
     NoSystemAuthorities,
-    #[error("`{given}` is not a version of TLS that is spoken here: expected {expected}")]
+    #[error("`{given}` is not a supported TLS version: expected {expected}")]
     Version { given: String, expected: &'static str },
-    #[error("`{given}` is not a cipher that is used here: expected some of {expected}")]
+    #[error("`{given}` is not a supported TLS cipher suite: expected some of {expected}")]
     Cipher { given: String, expected: String },
-    #[error("these versions and ciphers of TLS do not go together")]
+    #[error("the configured TLS versions and cipher suites are incompatible")]
     Nothing { source: rustls::Error },
-    #[error("cannot check certificates")]
+    #[error("cannot set up certificate verification")]
     Verifier { source: rustls::client::VerifierBuilderError },
 }

@@ -1,4 +1,4 @@
-//! Certificates and keys from PEM files.
+//! Loads certificates and keys from PEM files.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -14,20 +14,20 @@ use rustls::{InconsistentKeys, RootCertStore};
 use crate::TlsError;
 use crate::old::is_old;
 
-/// The authorities of a whole system take a quarter of a megabyte.
+/// The maximum size of a PEM file. For comparison, a system's whole CA bundle has about a quarter of a megabyte.
 const LARGEST_FILE: u64 = 16 * 1024 * 1024;
 
-/// Who somebody is: two PEM files, which may be the same.
+/// A certificate and its private key: two PEM files, which may be the same file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// The certificate, then those that lead to its authority.
+    /// The certificate, followed by its intermediate CA certificates.
     pub certificates: PathBuf,
-    /// PKCS#8, PKCS#1 or SEC1, not encrypted.
+    /// The unencrypted private key in PKCS#8, PKCS#1 or SEC1 format.
     pub key: PathBuf,
 }
 
 impl Identity {
-    /// Key and certificate, which belong together.
+    /// Loads the key and the certificate and checks that they match.
     pub(crate) fn load(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, TlsError> {
         let chain = certificates(&self.certificates)?;
         let path = || self.key.clone();
@@ -42,14 +42,14 @@ impl Identity {
             Err(rustls::Error::InconsistentKeys(_)) => {
                 Err(TlsError::OtherKey { key: path(), certificate: self.certificates.clone() })
             }
-            // The library cannot compare them.
+            // rustls cannot parse a version 1 certificate, so it cannot compare it with the key.
             Err(_) if is_old => Ok(Arc::new(identity)),
             Err(source) => Err(TlsError::UnusableCertificate { path: self.certificates.clone(), source }),
         }
     }
 }
 
-/// Authorities that are believed.
+/// Loads the trusted CA certificates from a PEM file.
 pub(crate) fn authorities(path: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path)? {
@@ -70,7 +70,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let text = read(path)?;
     let has = |mark: &[u8]| text.windows(mark.len()).any(|window| window == mark);
-    // The second is how OpenSSL marked them before PKCS#8.
+    // The second marker is the one that OpenSSL used before PKCS#8.
     if has(b"BEGIN ENCRYPTED PRIVATE KEY") || has(b"Proc-Type: 4,ENCRYPTED") {
         return Err(TlsError::EncryptedKey { path: path.to_owned() });
     }

@@ -1,4 +1,4 @@
-//! Reads of a size that pays off, below a TLS session that asks for 4 KiB at a time.
+//! Buffers socket reads below a TLS session, which otherwise reads only 4 KiB at a time.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -7,15 +7,15 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-/// Four records of TLS; larger ones hardly save anything beside the work of decrypting them.
+/// The read size: four TLS records. Larger reads save little compared with the cost of decryption.
 const BLOCK: usize = 64 * 1024;
 
-/// A socket from which much is read at once when much is there. A quiet one holds no memory.
+/// A socket wrapper that reads large blocks while much data arrives. An idle socket holds no buffer.
 #[derive(Debug)]
 pub struct LargeReads<S> {
     socket: S,
     block: BytesMut,
-    /// The last read brought all that there was room for.
+    /// Whether the last read filled its whole buffer.
     is_busy: bool,
 }
 
@@ -96,7 +96,7 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
-        /// Whatever sizes are written and asked for, the bytes come in their order, and none stay behind.
+        /// For any write and read sizes, all bytes arrive in order and the buffer is released at the end.
         #[test]
         fn comes_as_it_was_sent(
             sent in prop::collection::vec(1usize..200_000, 1..6),

@@ -1,9 +1,18 @@
-//! TLS as all doors offer it and all that dial use it: settings and files in, acceptors and connectors out.
+//! TLS for all listeners and outgoing connections: builds acceptors and connectors from settings and PEM files.
 //!
-//! Lives here: certificates and keys from files, which are read again when they change; which versions and ciphers are spoken; whose
-//! certificates are believed. Must never know: sockets, protocols, configuration keys.
-//! Read first: [`ServerTls`], [`ClientTls`].
-//! Tests: `tests/handshakes.rs` (who gets in with which certificate), beside the modules for the rest.
+//! The crate loads certificates and keys and reloads them when their files change, selects TLS versions and cipher
+//! suites, and decides which certificates are trusted. It must not depend on sockets, application protocols or
+//! configuration keys.
+//!
+//! Read [`ServerTls`] and [`ClientTls`] first. `tests/handshakes.rs` tests which certificates are accepted; the other
+//! tests are in the modules.
+//!
+//! # Where to change what
+//!
+//! - TLS versions and cipher suites: `protocol_settings`.
+//! - Loading PEM files: `files`; reloading them: `reload`.
+//! - Certificate verification: `server` and `client`; its relaxed forms: `trust`; X.509 version 1 certificates:
+//!   `x509_v1`.
 
 mod client;
 pub mod der;
@@ -23,11 +32,11 @@ pub use self::large_reads::LargeReads;
 pub use self::server::{Clients, ServerSettings, ServerTls};
 pub use self::speaking::Speaking;
 
-/// Whether a handshake failed because the other side does not speak TLS at all.
+/// Returns whether a handshake failed because the peer sent plaintext instead of TLS.
 pub fn is_clear_text(failure: &std::io::Error) -> bool {
     let inner = failure.get_ref().and_then(|inner| inner.downcast_ref());
     matches!(inner, Some(rustls::Error::InvalidMessage(_)))
 }
 
-/// Those who use the types of this crate need exactly these versions.
+/// Re-exported because users of this crate's types need exactly these versions.
 pub use {rustls, tokio_rustls};

@@ -1,7 +1,7 @@
-//! Clients' certificates of X.509 version 1, which the library does not take: `openssl x509 -req` without an extension file makes them, and
-//! so do the commands in the original's documentation.
+//! Support for X.509 version 1 client certificates, which rustls rejects. `openssl x509 -req` creates them if it has no
+//! extension file, as do the commands in Pulsar's documentation.
 //!
-//! Such a certificate says nothing about what it may be used for. It is believed if a trusted authority has signed it itself.
+//! Such a certificate does not state what it may be used for. It is accepted if a trusted CA has signed it directly.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 
 use crate::der::{BIT_STRING, Der, SEQUENCE};
 
-/// The fields that count. All are contents, without their tags and lengths, but for `signed` and `key`.
+/// The relevant fields of a certificate. `signed` and `key` include their DER tag and length; the others are contents
+/// only.
 #[derive(Clone, Copy)]
 struct Certificate<'a> {
     signed: &'a [u8],
@@ -25,15 +26,15 @@ struct Certificate<'a> {
     key: &'a [u8],
 }
 
-/// `None`: it is none, or of a later version.
+/// Parses a version 1 certificate. Returns `None` if it is malformed or of a later version.
 fn parse(certificate: &[u8]) -> Option<Certificate<'_>> {
     let mut whole = Der(certificate).expect(SEQUENCE)?;
     let (signed, mut fields) = whole.whole(SEQUENCE)?;
     let algorithm = whole.expect(SEQUENCE)?.0;
     let signature = bits(whole.expect(BIT_STRING)?.0)?;
-    // Later versions begin with their number; this one with the serial number.
+    // Later versions start with a version field; version 1 starts with the serial number.
     fields.expect(crate::der::INTEGER)?;
-    // What is signed names the algorithm, too, so that nobody exchanges it.
+    // The signed part repeats the algorithm, so that an attacker cannot substitute it.
     if fields.expect(SEQUENCE)?.0 != algorithm {
         return None;
     }
@@ -53,12 +54,13 @@ fn parse(certificate: &[u8]) -> Option<Certificate<'_>> {
     })
 }
 
-/// Whole bytes only: no signature or key has others.
+/// Returns the bytes of a `BIT STRING`. It must have no unused bits, which holds for all signatures and keys.
 fn bits(content: &[u8]) -> Option<&[u8]> {
     content.split_first().filter(|(unused, _)| **unused == 0).map(|(_, bits)| bits)
 }
 
-/// Seconds since 1970, of a UTCTime (`YYMMDDHHMMSSZ`) or a GeneralizedTime (`YYYYMMDDHHMMSSZ`). What was before counts as 1970.
+/// Converts a UTCTime (`YYMMDDHHMMSSZ`) or GeneralizedTime (`YYYYMMDDHHMMSSZ`) to seconds since 1970. Earlier times
+/// become 0.
 fn time((tag, text): (u8, &[u8])) -> Option<u64> {
     let text = text.strip_suffix(b"Z").filter(|text| text.iter().all(u8::is_ascii_digit))?;
     let digits = |part: &[u8]| part.iter().fold(0, |number, digit| 10 * number + i64::from(digit - b'0'));
@@ -74,7 +76,7 @@ fn time((tag, text): (u8, &[u8])) -> Option<u64> {
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) || hour > 23 || minute > 59 || second > 60 {
         return None;
     }
-    // Years that begin in March have their leap day at the end.
+    // Count years from March, so that the leap day is the last day of the year.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let days = 365 * year + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day - 1 - 719_468;
     Some(u64::try_from(((days * 24 + hour) * 60 + minute) * 60 + second).unwrap_or(0))
@@ -84,7 +86,8 @@ pub(crate) fn is_old(certificate: &CertificateDer<'_>) -> bool {
     parse(certificate).is_some()
 }
 
-/// Whoever `inner` lets in, and clients with certificates of version 1.
+/// A client certificate verifier that accepts everything `inner` accepts, and also version 1 certificates from a
+/// trusted CA.
 #[derive(Debug)]
 pub(crate) struct AlsoOld {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,
@@ -122,7 +125,8 @@ impl AlsoOld {
     }
 }
 
-/// `key`: the contents of a SubjectPublicKeyInfo.
+/// Returns whether `signature` over `message` is valid under one of the algorithms. `key` is the content of a
+/// SubjectPublicKeyInfo.
 fn is_signed<'a>(
     algorithms: impl Iterator<Item = &'a dyn rustls::pki_types::SignatureVerificationAlgorithm>,
     key: &[u8],
@@ -138,7 +142,8 @@ fn is_signed<'a>(
     fitting.any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
-/// Whether the client has the key of his certificate. `None`: it is of a later version.
+/// Verifies the TLS 1.2 handshake signature, which proves that the client has the certificate's private key. Returns
+/// `None` if the certificate is not of version 1.
 pub(crate) fn signed_12(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -154,7 +159,7 @@ pub(crate) fn signed_12(
     })
 }
 
-/// The same for TLS 1.3.
+/// Verifies the TLS 1.3 handshake signature. Returns `None` if the certificate is not of version 1.
 pub(crate) fn signed_13(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -231,7 +236,7 @@ mod tests {
             for bit in 0..8 {
                 let mut changed = whole.clone();
                 changed[at] ^= 1 << bit;
-                // Whatever it says then, nobody has signed it.
+                // The result does not matter, because the changed certificate has no valid signature.
                 let _ = parse(&changed);
             }
         }

@@ -1,4 +1,4 @@
-//! The side that is connected to.
+//! The server side of TLS.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,36 +16,37 @@ use crate::trust::Anybody;
 use crate::upkeep::Upkeep;
 use crate::{Identity, Speaking, TlsError, files};
 
-/// What a port offers.
+/// The TLS settings of a port.
 #[derive(Clone, Debug)]
 pub struct ServerSettings {
     pub identity: Identity,
-    /// PEM: the authorities of clients' certificates. `None`: nobody is known by a certificate.
+    /// A PEM file with the CA certificates that verify clients. With `None`, no client is identified by a certificate.
     pub trusted: Option<PathBuf>,
     pub clients: Clients,
     pub speaking: Speaking,
-    /// How often the files are looked at again, when somebody connects. `None`: never.
+    /// The minimum interval between checks for changed files, which run when a client connects. `None` disables
+    /// reloading.
     pub refresh: Option<Duration>,
-    /// Protocols above TLS, the preferred one first, such as `http/1.1`. Empty: none is negotiated.
+    /// The ALPN protocols in order of preference, such as `http/1.1`. If empty, none is negotiated.
     pub protocols: Vec<Vec<u8>>,
 }
 
-/// Who gets in.
+/// The policy for client certificates (mTLS).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Clients {
-    /// Without a certificate or with one of a trusted authority.
+    /// A client may present no certificate, or one from a trusted CA.
     #[default]
     Wanted,
-    /// Only with one of a trusted authority.
+    /// A client must present a certificate from a trusted CA.
     Required,
-    /// With any. One that is not of a trusted authority tells nothing about its owner.
+    /// Any certificate is accepted. One that is not from a trusted CA does not identify the client.
     Any {
-        /// Nobody comes without.
+        /// Whether clients without a certificate are rejected.
         must_show: bool,
     },
 }
 
-/// TLS for those who connect. Cheap to clone.
+/// A source of TLS acceptors for incoming connections. Cheap to clone.
 #[derive(Clone)]
 pub struct ServerTls {
     made: Arc<Upkeep<Made>>,
@@ -54,13 +55,15 @@ pub struct ServerTls {
 #[derive(Clone)]
 struct Made {
     acceptor: TlsAcceptor,
-    /// Where handshakes end well with certificates of strangers: who tells them from others.
+    /// If the handshake accepts untrusted certificates, the verifier that identifies the trusted ones afterwards.
     afterwards: Option<Arc<dyn ClientCertVerifier>>,
+    /// Whether the handshake itself verifies client certificates.
     believes: bool,
 }
 
 impl ServerTls {
-    /// Reads the files. They are read again when they have changed; what is of no use then is told in the log, and the former stays.
+    /// Reads the files. They are reloaded when they change; if the new files are unusable, that is logged and the
+    /// previous ones stay in use.
     pub fn new(settings: ServerSettings) -> Result<ServerTls, TlsError> {
         let identity = &settings.identity;
         let files = [Some(&identity.certificates), Some(&identity.key), settings.trusted.as_ref()];
@@ -69,14 +72,15 @@ impl ServerTls {
         Ok(ServerTls { made: Arc::new(made) })
     }
 
-    /// For the next handshake. It has no time limit of its own.
+    /// Returns the acceptor for the next handshake. The caller must apply a timeout.
     pub fn acceptor(&self) -> TlsAcceptor {
         self.made.get(now()).acceptor
     }
 
-    /// The certificate (DER) that a client has shown and that a trusted authority vouches for.
+    /// Returns the client's certificate in DER if a trusted CA has issued it.
     ///
-    /// To be asked once, when the handshake is over. With [`Clients::Any`] the connection alone cannot tell whom to believe.
+    /// Call this once, after the handshake. With [`ClientAuth::Any`], a certificate on the connection is not
+    /// necessarily trusted.
     pub fn peer_certificate(&self, connection: &ServerConnection) -> Option<Vec<u8>> {
         let made = self.made.get(now());
         let (certificate, chain) = connection.peer_certificates()?.split_first()?;
@@ -129,7 +133,7 @@ impl Made {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "a shell: files are looked at now and then")]
+#[expect(clippy::disallowed_methods, reason = "driver code: reads the clock to check the files periodically")]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }

@@ -1,4 +1,5 @@
-//! `cargo +nightly fuzz run fuzz` in `crates/security/authentication`: nothing panics, whatever a client shows.
+//! Checks that no credentials make the authenticator panic. Run it with `cargo +nightly fuzz run fuzz` in
+//! `crates/security/authentication`.
 #![no_main]
 
 use std::sync::OnceLock;
@@ -15,7 +16,7 @@ fn authenticator() -> &'static Authenticator {
             basic: "data:,user:abNANd1rDfiNc".to_owned(),
             ..Default::default()
         };
-        Authenticator::new(&settings).expect("settings that are fine")
+        Authenticator::new(&settings).expect("the settings are valid")
     })
 }
 

@@ -1,4 +1,4 @@
-//! Apache's variant of the MD5 hash of BSD.
+//! APR1, Apache's variant of the MD5-based password hash of BSD.
 
 use md5::{Digest as _, Md5};
 
@@ -19,7 +19,8 @@ pub(super) fn hash(password: &[u8], salt: &str) -> String {
     first.extend(inner.iter().cycle().take(password.len()));
     let mut bits = password.len();
     while bits > 0 {
-        // The first byte of the password, or of an end that an empty one has.
+        // Each bit of the password's length adds a zero byte or the password's first byte. An empty password never gets
+        // here.
         first.push(if bits & 1 == 1 { 0 } else { password[0] });
         bits >>= 1;
     }

@@ -1,17 +1,20 @@
-//! `crypt(3)` of old: DES, 25 times over, with a salt that swaps bits in its expansion. FIPS 46-3 has the tables.
+//! Traditional `crypt(3)`: DES applied 25 times, with a salt that swaps bits in the expansion table. The tables are
+//! from FIPS 46-3.
 //!
-//! Bits are kept one to a byte: it is done once for a connection, and can be compared with the standard line by line.
+//! Each bit is stored in its own byte. That is fast enough for one hash per connection, and keeps the code comparable
+//! with the standard line by line.
 
 use super::ALPHABET;
 
 type Bits<const N: usize> = [u8; N];
 
-/// Six bits of a character. `None`: none of the alphabet.
+/// Returns the six bits that a character encodes, or `None` if it is not in the alphabet.
 pub(super) fn value(char: u8) -> Option<u8> {
     ALPHABET.iter().position(|one| *one == char).map(|at| at as u8)
 }
 
-/// `kept` begins with two characters of salt. Only the first eight bytes of the password count, seven bits of each.
+/// Hashes `password` with the salt in the first two characters of `stored`. Only the low seven bits of the first eight
+/// bytes of the password count.
 pub(super) fn hash(password: &[u8], kept: &str) -> String {
     let salt: Vec<u8> = kept.bytes().take(2).collect();
     let mut expansion = EXPANSION;
@@ -32,7 +35,7 @@ pub(super) fn hash(password: &[u8], kept: &str) -> String {
         block = encrypt(&block, &keys, &expansion);
     }
     let mut text: String = salt.into_iter().map(char::from).collect();
-    // 64 bits and two of nothing, six to a character.
+    // The 64 bits are padded with two zero bits and encoded six to a character.
     let padded: Vec<u8> = block.into_iter().chain([0, 0]).collect();
     text.extend(padded.chunks(6).map(|bits| char::from(ALPHABET[number(bits)])));
     text
@@ -42,7 +45,7 @@ fn number(bits: &[u8]) -> usize {
     bits.iter().fold(0, |all, bit| all << 1 | usize::from(*bit))
 }
 
-/// The tables count bits from 1.
+/// Selects bits according to a permutation table, which numbers bits from 1.
 fn pick<const N: usize>(bits: &[u8], table: &[u8; N]) -> Bits<N> {
     table.map(|at| bits[usize::from(at) - 1])
 }
@@ -74,7 +77,7 @@ fn encrypt(block: &Bits<64>, keys: &[Bits<48>; 16], expansion: &[u8; 48]) -> Bit
         let next: Bits<32> = std::array::from_fn(|bit| left[bit] ^ changed[bit]);
         (left, right) = (right, next);
     }
-    // The halves change places after the last round.
+    // The halves are swapped after the last round.
     let last: Vec<u8> = right.into_iter().chain(left).collect();
     pick(&last, &FINAL)
 }

@@ -1,3 +1,5 @@
+//! Tests of OpenID Connect authentication against a mock issuer on a local port.
+
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use ring::rand::SystemRandom;
@@ -9,11 +11,11 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::token::encode;
 
-/// An issuer on this machine, with keys that can be exchanged.
+/// An issuer on a local port whose keys can be rotated.
 struct Mock {
     url: String,
     keys: Arc<std::sync::Mutex<Vec<(String, EcdsaKeyPair)>>>,
-    /// Requests for its keys.
+    /// The number of requests for the issuer's keys.
     asked: Arc<AtomicUsize>,
 }
 
@@ -65,7 +67,7 @@ impl Mock {
         }
     }
 
-    /// Signed with the first of its keys.
+    /// Builds a token that is signed with the issuer's first key.
     fn token(&self, header: Value, claims: Value) -> String {
         let signed = format!("{}.{}", encode(header.to_string().as_bytes()), encode(claims.to_string().as_bytes()));
         let signature = self.keys.lock().unwrap()[0].1.sign(&SystemRandom::new(), signed.as_bytes()).unwrap();
@@ -99,18 +101,18 @@ async fn tokens_of_allowed_issuers_hold() {
             Err("the token's issuer is not one of openIDAllowedTokenIssuers"),
         ),
         (header("first"), claims(&mock.url, "them"), Err("the token is for another audience")),
-        (header("first"), json!({ "iss": mock.url, "aud": "us", "sub": "reader" }), Err("the token has no end")),
-        (json!({ "alg": "ES256" }), ours.clone(), Err("the token does not say which key has signed it")),
+        (header("first"), json!({ "iss": mock.url, "aud": "us", "sub": "reader" }), Err("the token has no expiration time (`exp` claim)")),
+        (json!({ "alg": "ES256" }), ours.clone(), Err("the token has no key id (`kid` header)")),
         (header("first"), ours.clone(), Ok("reader")),
         (header("../../first"), ours.clone(), Err("the token's issuer has no such key")),
         (header("other"), ours.clone(), Err("the token's issuer has no such key")),
-        (json!({ "alg": "ES384", "kid": "first" }), ours.clone(), Err("the token's algorithm is not one of the key")),
-        (json!({ "alg": "HS256", "kid": "first" }), ours.clone(), Err("the token's algorithm is not one of the key")),
+        (json!({ "alg": "ES384", "kid": "first" }), ours.clone(), Err("the token's algorithm does not match the key")),
+        (json!({ "alg": "HS256", "kid": "first" }), ours.clone(), Err("the token's algorithm does not match the key")),
     ] {
         let token = mock.token(header, claims);
         assert_eq!(outcome(&open_id, &token).await, expected.map(str::to_owned).map_err(str::to_owned), "{token}");
     }
-    // Unknown keys do not make it ask again and again.
+    // Unknown key ids do not cause repeated requests to the issuer.
     assert_eq!(mock.asked.load(SeqCst), 1);
     let forged = mock.token(header("first"), ours.clone());
     mock.exchange("first");
@@ -144,7 +146,8 @@ fn when_an_issuer_is_asked() {
     let seconds = Duration::from_secs;
     let upkeep = Upkeep { refresh: seconds(1000), expiry: seconds(2000), unknown_key: seconds(300) };
     let point = [4; 65];
-    // Seconds since the keys were fetched, and since it was tried last; a known key and an unknown one.
+    // Columns: seconds since the last fetch and since the last attempt; whether a known and an unknown key id cause a
+    // fetch; whether the keys are usable.
     for (fetched, tried, known, unknown, usable) in [
         (None, None, true, true, false),
         (None, Some(5), false, false, false),
@@ -173,7 +176,7 @@ fn settings_that_cannot_be_meant() {
     for (settings, expected) in [
         (settings(&[], &["us"]), "openIDAllowedTokenIssuers is needed by AuthenticationProviderOpenID"),
         (settings(&["https://a"], &[]), "openIDAllowedAudiences is needed by AuthenticationProviderOpenID"),
-        (settings(&["http://a"], &["us"]), "openIDAllowedTokenIssuers: the issuer http://a is not asked over https"),
+        (settings(&["http://a"], &["us"]), "openIDAllowedTokenIssuers: the issuer http://a does not use https"),
     ] {
         assert_eq!(OpenId::new(&settings).err().unwrap().to_string(), expected);
     }

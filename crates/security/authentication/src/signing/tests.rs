@@ -1,3 +1,5 @@
+//! Tests of key generation and token signing, with keys that Pulsar generated (`original.tsv`).
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -32,7 +34,7 @@ fn tokens_are_those_of_the_original_byte_for_byte() {
     );
 }
 
-/// Keys of the original, which lack their public half on curves, and keys of our own.
+/// Covers keys from Pulsar, whose elliptic curve keys omit the public key, and keys that Hulse generated.
 #[test]
 fn what_is_signed_holds_until_it_ends() {
     let mut pairs = Vec::new();
@@ -74,7 +76,7 @@ fn keys_that_are_none() {
     for (made, expected) in [
         (SigningKey::secret("AAAA").err(), "too short"),
         (SigningKey::private(public).err(), "not a private key"),
-        // Base64 text, as it happens.
+        // This value happens to be valid base64.
         (SigningKey::private("keys").err(), "file that does not exist"),
         (SigningKey::private("/no/such/key").err(), "cannot read the key"),
         (SigningKey::private("/no/such.key").err(), "cannot read the key"),

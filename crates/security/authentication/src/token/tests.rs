@@ -1,3 +1,5 @@
+//! Tests of JWT verification, with tokens that Pulsar's library signed (`original.tsv`) and with forged ones.
+
 use proptest::prelude::*;
 use ring::hmac;
 
@@ -5,7 +7,7 @@ use super::*;
 
 const NOW: u64 = 1_800_000_000;
 
-/// The secret key of the tokens in `original.tsv`, in base64.
+/// Returns the secret key of the tokens in `original.tsv`, in base64.
 fn secret() -> String {
     let bytes: Vec<u8> = (0..64u8).map(|byte| byte.wrapping_mul(7).wrapping_add(1)).collect();
     base64::engine::general_purpose::STANDARD.encode(bytes)
@@ -58,7 +60,7 @@ fn what_the_original_has_signed_holds() {
         }
         for (other, _) in cases.iter().filter(|(_, others)| others != algorithms) {
             for algorithm in *algorithms {
-                let error = "the token's algorithm is not one of the key";
+                let error = "the token's algorithm does not match the key";
                 assert_eq!(check(other, of_original("token", algorithm)), Err(error.to_owned()), "{algorithm}");
             }
         }
@@ -75,10 +77,10 @@ fn forged_and_damaged_tokens() {
     let none = sign(b"", r#"{"alg":"none"}"#, claims);
     let another = "the token is signed with another key, or was changed";
     let cut = "the token does not have three parts";
-    let wrong_algorithm = "the token's algorithm is not one of the key";
+    let wrong_algorithm = "the token's algorithm does not match the key";
     for (token, expected) in [
         (good.clone(), Ok("reader")),
-        (sign(&secret_key, r#"{"alg":"HS256","kid":"../../etc/passwd"}"#, claims), Ok("admin")), // There is one key: nothing to look up.
+        (sign(&secret_key, r#"{"alg":"HS256","kid":"../../etc/passwd"}"#, claims), Ok("admin")), // There is only one key, so `kid` is ignored.
         (String::new(), Err("the token is empty")),
         (" \n".to_owned(), Err("the token is empty")),
         ("x".to_owned(), Err(cut)),
@@ -104,13 +106,13 @@ fn forged_and_damaged_tokens() {
     ] {
         assert_eq!(check(&with_secret(), &token), expected.map(str::to_owned).map_err(str::to_owned), "{token}");
     }
-    // The public key is known to everybody: it must not serve as a secret.
+    // The public key is not secret, so it must never be accepted as an HMAC key.
     let forged = sign(&public_key, r#"{"alg":"HS256"}"#, claims);
     assert_eq!(check(&with_public("RS256"), forged), Err(wrong_algorithm.to_owned()));
     let short = TokenSettings { secret_key: source_of(&secret_key[..32]), ..Default::default() };
     let weak = "the key is too short for the token's algorithm";
     assert_eq!(check(&short, of_original("token", "HS512")), Err(weak.to_owned()));
-    assert_eq!(check(&with_secret(), [0xff, b'.', b'.']), Err("the token is no text".to_owned()));
+    assert_eq!(check(&with_secret(), [0xff, b'.', b'.']), Err("the token is not valid UTF-8".to_owned()));
 }
 
 fn source_of(key: &[u8]) -> String {
@@ -134,9 +136,9 @@ fn claims() {
         (&with_secret(), format!(r#"{{"sub":"a","exp":"{future}"}}"#), Ok("a")),
         (&with_secret(), r#"{"sub":"a","exp":1e300}"#.to_owned(), Ok("a")),
         (&with_secret(), r#"{"sub":"a","exp":null}"#.to_owned(), Ok("a")),
-        (&with_secret(), r#"{"sub":"a","exp":true}"#.to_owned(), Err("the token's claim `exp` is no time")),
-        (&with_secret(), r#"{"sub":"a","exp":"NaN"}"#.to_owned(), Err("the token's claim `exp` is no time")),
-        (&with_secret(), r#"{"sub":"a","exp":-1}"#.to_owned(), Err("the token's claim `exp` is no time")),
+        (&with_secret(), r#"{"sub":"a","exp":true}"#.to_owned(), Err("the token's claim `exp` is not a valid timestamp")),
+        (&with_secret(), r#"{"sub":"a","exp":"NaN"}"#.to_owned(), Err("the token's claim `exp` is not a valid timestamp")),
+        (&with_secret(), r#"{"sub":"a","exp":-1}"#.to_owned(), Err("the token's claim `exp` is not a valid timestamp")),
         (&with_secret(), format!(r#"{{"sub":"a","nbf":{future}}}"#), Err(early)),
         (&skewed, format!(r#"{{"sub":"a","exp":{past}}}"#), Ok("a")),
         (&skewed, format!(r#"{{"sub":"a","nbf":{future}}}"#), Ok("a")),
@@ -191,8 +193,8 @@ fn settings_that_cannot_be_meant() {
         ),
         (TokenSettings { secret_key: "file:///nowhere".into(), ..Default::default() }, "cannot read tokenSecretKey"),
         (TokenSettings { audience: "here".into(), ..with_secret() }, "tokenAudienceClaim is needed by tokenAudience"),
-        (explicit("RS256"), "tokenPublicAlg: `RS256` is not for the key in tokenPublicKey"),
-        (explicit("HS256"), "tokenPublicAlg: `HS256` is not for the key in tokenPublicKey"),
+        (explicit("RS256"), "tokenPublicAlg: `RS256` does not match the key in tokenPublicKey"),
+        (explicit("HS256"), "tokenPublicAlg: `HS256` does not match the key in tokenPublicKey"),
         (
             TokenSettings { public_key: secret(), ..Default::default() },
             "tokenPublicKey: not a public key in DER or PEM form (`BEGIN PUBLIC KEY`)",
@@ -214,7 +216,7 @@ fn nothing_but_the_signed_token_holds() {
     proptest!(|(at in 0..good.len(), byte in 0x21..0x7fu8, any: Vec<u8>)| {
         let mut changed = good.clone().into_bytes();
         changed[at] = byte;
-        // The last character of a part has bits that mean nothing.
+        // The last base64 character of a part has unused bits.
         let means_the_same = decoded(&changed) == decoded(good.as_bytes());
         prop_assert_eq!(tokens.check(&changed, now).is_ok(), means_the_same);
         prop_assert!(tokens.check(&any, now).is_err());

@@ -1,3 +1,5 @@
+//! Table tests of which roles have which permission.
+
 use policies::Policies;
 use proptest::prelude::*;
 use serde_json::json;
@@ -5,7 +7,7 @@ use serde_json::json;
 use super::*;
 use crate::PolicyName;
 
-/// Tenant `t` with the admin `admin`, and what its namespace `t/n` grants.
+/// The tenant `t` with the admin role `admin`, and the grants of its namespace `t/n`.
 struct Stored {
     tenant: TenantInfo,
     grants: Grants,
@@ -59,7 +61,7 @@ fn decide(
     settings(wildcards).decide(&caller(who), right, facts)
 }
 
-/// Who may do it: those of `yes` and nobody else of the usual six.
+/// Checks that, of the six standard roles, exactly those in `yes` have the permission.
 fn check(right: Right, topic: &str, yes: &str) {
     for who in ["nobody", "producer", "consumer", "of-one", "admin", "root"] {
         let may = decide(who, right, topic, "", false, false).is_ok();
@@ -197,7 +199,7 @@ fn what_cannot_be_decided_is_refused() {
 }
 
 proptest! {
-    /// Whoever is named nowhere has nothing, whatever he is called.
+    /// A role that appears in no grant has no permission, whatever its name.
     #[test]
     fn strangers_have_nothing(name in "[^*]{0,12}") {
         let named = ["producer", "consumer", "of-one", "of-three", "admin", "root", "proxy"];
