@@ -1,11 +1,12 @@
-//! To which of the cluster's brokers the operator lets clients through. These lists make nothing a broker.
+//! The operator's allow lists of brokers that clients may be connected to. They only restrict the known brokers;
+//! listing an address does not make it a broker.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use crate::Place;
 
-/// A broker has to be in all three.
+/// The three allow lists. A broker must match all of them.
 #[derive(Clone, Debug)]
 pub struct Allowed {
     pub hosts: Hosts,
@@ -13,14 +14,15 @@ pub struct Allowed {
     pub ports: PortRanges,
 }
 
-/// Names in which `*` stands for any text.
+/// Host name patterns, in which `*` matches any text.
 #[derive(Clone, Debug)]
 pub struct Hosts(Vec<String>);
 
-/// Addresses as IPv6, each with the mask of the bits that count.
+/// IP networks, each as an IPv6 address with the mask of its significant bits.
 #[derive(Clone, Debug)]
 pub struct Networks(Vec<(u128, u128)>);
 
+/// Inclusive ranges of ports.
 #[derive(Clone, Debug)]
 pub struct PortRanges(Vec<RangeInclusive<u16>>);
 
@@ -36,7 +38,7 @@ impl Allowed {
 }
 
 impl Hosts {
-    /// `broker-*.example.com,localhost`
+    /// Parses a list such as `broker-*.example.com,localhost`.
     pub fn parse(text: &str) -> Option<Self> {
         let one = |name: &str| (!name.is_empty() && !name.contains([' ', '/'])).then(|| name.to_ascii_lowercase());
         text.split(',').map(str::trim).map(one).collect::<Option<_>>().map(Self)
@@ -44,14 +46,14 @@ impl Hosts {
 }
 
 impl Networks {
-    /// `10.0.0.5,10.0.0.0/8,10.1.*.*,fd00::/8`, or `*`
+    /// Parses a list such as `10.0.0.5,10.0.0.0/8,10.1.*.*,fd00::/8`, or `*`.
     pub fn parse(text: &str) -> Option<Self> {
         text.split(',').map(str::trim).map(network).collect::<Option<_>>().map(Self)
     }
 }
 
 impl PortRanges {
-    /// `6650,7000-7010`, or `*`
+    /// Parses a list such as `6650,7000-7010`, or `*`.
     pub fn parse(text: &str) -> Option<Self> {
         let one = |range: &str| match range.split_once('-').unwrap_or((range, range)) {
             ("*", "*") => Some(0..=u16::MAX),

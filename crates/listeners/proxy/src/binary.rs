@@ -1,6 +1,8 @@
-//! How a connection of the binary protocol begins: who the client is, which broker it gets, and what that one is told.
+//! The handshake of a binary-protocol connection: authenticates the client, chooses its broker, and connects to that
+//! broker on the client's behalf.
 //!
-//! Each connection of a client has one to a broker: to the one that it names, or to any for its lookups.
+//! Each client connection has one broker connection: to the broker that the client names, or to any broker if the
+//! connection is for lookups.
 
 use std::io;
 use std::sync::Arc;
@@ -23,29 +25,29 @@ use crate::brokers::DialError;
 use crate::link::Link;
 use crate::{Door, Place, Shared, boxed, relay};
 
-/// For TLS, CONNECT and the check of credentials together.
+/// The timeout for the TLS handshake and `CONNECT` together, including authentication.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(30);
 
-/// After `accept` failed (too many open files, mostly): time for connections to end.
+/// The delay after `accept` fails, usually because of too many open files. It gives other connections time to close.
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
-/// A client that was let in.
+/// A client that the proxy has admitted.
 #[derive(Clone)]
 pub(crate) struct Guest {
-    /// With its newest credentials.
+    /// The client's `CONNECT` command, updated with its newest credentials.
     pub(crate) connect: CommandConnect,
-    /// `None`: the proxy asks nobody.
+    /// The client's identity. `None` if the proxy does not authenticate.
     pub(crate) identity: Option<Identity>,
 }
 
-/// What a client hears instead of what it has asked for.
+/// The error that is sent to a client instead of the response that it asked for.
 pub(crate) struct Refusal {
     pub(crate) code: ServerError,
     pub(crate) message: String,
 }
 
 impl Refusal {
-    /// Clients try again after it.
+    /// Creates a `ServiceNotReady` error, after which clients retry.
     pub(crate) fn not_ready(message: impl Into<String>) -> Self {
         Self { code: ServerError::ServiceNotReady, message: message.into() }
     }
@@ -57,7 +59,7 @@ impl From<DialError> for Refusal {
     }
 }
 
-/// Shares connections out among the runtimes. They end when this is dropped.
+/// Accepts connections and distributes them over the runtimes. Dropping this future closes them.
 pub(crate) async fn accept(listener: Listener, shared: Arc<Shared>, runtimes: Vec<Handle>) {
     let mut connections = JoinSet::new();
     let mut turn = 0;
@@ -80,11 +82,12 @@ pub(crate) async fn accept(listener: Listener, shared: Arc<Shared>, runtimes: Ve
         let serving = async move {
             shared.counters.opened.add(1);
             if let Err(error) = serve(socket, peer, tls, seat, &shared).await {
-                debug!(%error, "the connection has failed");
+                debug!(%error, "the client connection failed");
             }
             shared.counters.closed.add(1);
         };
-        // Two at a time: clients open one connection for lookups and then one that carries all their load.
+        // Assign two consecutive connections to each thread: a client opens one connection for lookups and then one
+        // that carries all its load.
         turn = (turn + 1) % (2 * runtimes.len());
         connections.spawn_on(boxed(serving.instrument(info_span!("connection", %peer))), &runtimes[turn / 2]);
     }
@@ -105,7 +108,7 @@ async fn serve(
         };
         io::Result::Ok((client, introduced.await))
     });
-    // Who is replaced has been told nothing yet, so nothing is lost with the rest.
+    // An evicted client has not been sent anything yet, so nothing is lost by dropping its handshake.
     let (mut client, introduced) = tokio::select! {
         biased;
         () = replaced => return Ok(()),
@@ -117,12 +120,12 @@ async fn serve(
             let sent = shared.connections.begin(peer, guest.connect.proxy_to_broker_url());
             timeout(HANDSHAKE_TIME, client.say(welcome)).await??;
             if let Err(reason) = relay::run(shared, guest, client, broker, sent).await {
-                info!(reason, "a client was sent away");
+                info!(reason, "closed a client connection");
             }
             Ok(())
         }
         Err(Refusal { code, message }) => {
-            info!(reason = message, "a client was not connected");
+            info!(reason = message, "cannot connect a client to a broker");
             let error = CommandError { request_id: NO_REQUEST, error: code as i32, message };
             timeout(HANDSHAKE_TIME, client.say(error.into())).await?
         }
@@ -145,7 +148,7 @@ async fn receive(
         }
     };
     let Command::Connect(connect) = client.hear().await? else {
-        return Err(io::Error::other("a command before CONNECT"));
+        return Err(io::Error::other("the client sent a command before CONNECT"));
     };
     Ok((client, Guest::admit(shared, *connect, certificate.as_deref()).await))
 }
@@ -155,14 +158,14 @@ impl Guest {
         let guest = Guest { connect, identity: None };
         let Some(authentication) = &shared.settings.authentication else { return Ok(guest) };
         if !guest.connect.original_principal().is_empty() {
-            let message = "a client of a proxy cannot ask for somebody else".to_owned();
+            let message = "a client of a proxy must not set an original principal".to_owned();
             return Err(Refusal { code: ServerError::AuthorizationError, message });
         }
         let presented = Presented { method: guest.method(), data: guest.connect.auth_data(), certificate };
         match authentication.authenticator.authenticate(presented).await {
             Ok(identity) => Ok(Guest { identity: Some(identity), ..guest }),
             Err(reason) => {
-                info!(%reason, "a client has not proved who it is");
+                info!(%reason, "authentication failed");
                 Err(Refusal { code: ServerError::AuthenticationError, message: "Failed to authenticate".to_owned() })
             }
         }
@@ -176,7 +179,7 @@ impl Guest {
         self.connect.auth_method_name.as_deref().unwrap_or("none")
     }
 
-    /// `None`: any broker will do.
+    /// Returns the broker that the client asked for, or `None` if any broker will do.
     fn target(&self) -> Result<Option<Place>, Refusal> {
         match self.connect.proxy_to_broker_url() {
             "" => Ok(None),
@@ -184,7 +187,7 @@ impl Guest {
         }
     }
 
-    /// A connection to a broker in this client's name, and the broker's first word.
+    /// Connects to a broker on this client's behalf. Returns the connection and the broker's response to `CONNECT`.
     pub(crate) async fn introduce(&self, shared: &Shared, target: Option<&Place>) -> Result<(Link, Command), Refusal> {
         let brokers = &shared.brokers;
         let (place, stream) = match target {
@@ -198,12 +201,12 @@ impl Guest {
         });
         match answer.await.unwrap_or_else(|late| Err(late.into())) {
             Ok(welcome @ Command::Connected(_)) => Ok((broker, welcome)),
-            // Proofs of several steps are between client and broker.
+            // Without proxy authentication, a multi-step authentication runs directly between client and broker.
             Ok(challenge @ Command::AuthChallenge(_)) if self.identity.is_none() => Ok((broker, challenge)),
             Ok(Command::Error(error)) => {
-                Err(Refusal { code: error.error(), message: format!("the broker refuses: {}", error.message) })
+                Err(Refusal { code: error.error(), message: format!("the broker rejected the connection: {}", error.message) })
             }
-            Ok(_) => Err(Refusal::not_ready(format!("broker {place} does not answer the handshake"))),
+            Ok(_) => Err(Refusal::not_ready(format!("broker {place} sent an unexpected response to the handshake"))),
             Err(error) => Err(DialError::Unreachable(place, error).into()),
         }
     }
@@ -213,8 +216,8 @@ impl Guest {
             return Ok(CommandConnect { proxy_to_broker_url: None, ..self.connect.clone() });
         };
         let own: Bytes = authentication.own.shown(None).await.map_err(|error| {
-            warn!(%error, "the proxy has no credentials to show");
-            Refusal::not_ready("the proxy cannot prove to brokers who it is")
+            warn!(%error, "cannot obtain the proxy's own credentials");
+            Refusal::not_ready("the proxy cannot authenticate to the brokers")
         })?;
         let forwards = authentication.forwards_credentials;
         Ok(CommandConnect {

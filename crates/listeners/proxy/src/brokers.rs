@@ -1,6 +1,7 @@
-//! Which addresses are brokers of the cluster, and the one place that dials.
+//! Tracks which addresses are brokers of the cluster. This is the only module that opens connections to brokers.
 //!
-//! With a metadata store, brokers are those that are registered there. Without one they are those that a broker has lately named.
+//! With a metadata store, the brokers are those that are registered there. Without one, they are those that a broker
+//! has recently named.
 
 use std::io;
 use std::sync::Arc;
@@ -24,10 +25,11 @@ use crate::{Allowed, Door, Place, Settings};
 pub(crate) struct Brokers {
     configured: Vec<(Door, Place)>,
     store: Option<Arc<dyn MetadataStore>>,
-    /// The one that was named last stands at the end.
+    /// The known broker addresses. The most recently named one is last.
     known: Mutex<Vec<Known>>,
-    /// Somebody misses a broker; the store has been read.
+    /// Signals that a broker was not found, so the metadata store should be read again.
     missed: Notify,
+    /// Signals that the metadata store has been read.
     read: Notify,
     turn: AtomicUsize,
     allowed: Allowed,
@@ -35,10 +37,10 @@ pub(crate) struct Brokers {
     connect_timeout: Duration,
 }
 
-/// An address of which it is known that a broker of the cluster has it.
+/// An address that is known to belong to a broker of the cluster.
 pub(crate) struct Broker {
     place: Place,
-    /// The operator's lists apply.
+    /// Whether the operator's allow lists apply to this connection.
     is_narrowed: bool,
 }
 
@@ -48,10 +50,11 @@ struct Known {
     witness: Witness,
 }
 
+/// The source from which the proxy learned a broker's address.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Witness {
     Store,
-    /// The same, as one of `advertisedListeners`: only for clients that ask for it.
+    /// The metadata store lists it in `advertisedListeners`. It is used only for clients that ask for it.
     Listener,
     Broker {
         at: Instant,
@@ -62,7 +65,7 @@ enum Witness {
 pub(crate) enum DialError {
     #[error("{0} is not known as a broker of this cluster")]
     Unknown(Place),
-    #[error("broker {0} is not among those of the proxy's brokerProxyAllowed… keys")]
+    #[error("broker {0} is not allowed by the proxy's brokerProxyAllowed… keys")]
     NotAllowed(Place),
     #[error("no broker is registered")]
     Nobody,
@@ -72,11 +75,13 @@ pub(crate) enum DialError {
 
 const REGISTRATIONS: &str = "/loadbalance/brokers";
 
-/// The store is read this often, and sooner when a broker is missed; strangers cannot make the pause shorter than the second.
+/// The interval between reads of the metadata store. It is read sooner when a broker is not found, but untrusted
+/// clients cannot make the pause shorter than `READ_PAUSE`.
 const READ_EVERY: Duration = Duration::from_secs(10);
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
-/// For how long a broker's word counts, and for how many addresses: that of a broker who has gone may be given to anybody.
+/// How long an address that a broker has named stays trusted, and how many such addresses are kept. The address of a
+/// broker that is gone may be reassigned to any host.
 const NAMED_FOR: Duration = Duration::from_secs(3600);
 const MAX_NAMED: usize = 4096;
 
@@ -105,12 +110,14 @@ impl Brokers {
         self.store.is_some()
     }
 
-    /// Of a broker's addresses in clear text and with TLS, the one that this proxy uses.
+    /// Chooses between a broker's plaintext and TLS URLs, according to this proxy's settings, and parses the chosen
+    /// one.
     pub(crate) fn place(&self, door: Door, clear: Option<&str>, secured: Option<&str>) -> Option<Place> {
         Place::of(if self.is_tls() { secured } else { clear }?, door, self.is_tls())
     }
 
-    /// A broker has said that this is one, too. Where there is a store, only that counts.
+    /// Records an address that a broker has named as another broker. It is ignored if there is a metadata store, which
+    /// is then the only source.
     pub(crate) fn named(&self, door: Door, place: &Place) {
         if self.has_store() {
             return;
@@ -123,7 +130,7 @@ impl Brokers {
         known.push(Known { door, place: place.clone(), witness: Witness::Broker { at: Instant::now() } });
     }
 
-    /// The broker at an address that anybody may have made up.
+    /// Checks that an untrusted address belongs to a known broker.
     pub(crate) async fn find(&self, door: Door, place: &Place) -> Result<Broker, DialError> {
         if !self.knows(door, place) {
             self.read_again().await;
@@ -143,7 +150,7 @@ impl Brokers {
             || self.known.lock().iter().any(|one| one.door == door && one.place == *place && counts(one))
     }
 
-    /// Brokers take turns; one that cannot be reached is passed over.
+    /// Connects to any broker, in round-robin order. Unreachable brokers are skipped.
     pub(crate) async fn dial_any(&self, door: Door) -> Result<(Place, Stream), DialError> {
         if self.entrances(door).is_empty() {
             self.read_again().await;
@@ -175,7 +182,7 @@ impl Brokers {
         let Broker { place, is_narrowed } = broker;
         let failed = |error| DialError::Unreachable(place.clone(), error);
         let dialling = async {
-            // Resolved once: what is checked is what is dialled.
+            // Resolve only once, so that the addresses that are checked are the ones that are connected to.
             let mut addresses: Vec<_> = lookup_host((place.host.as_str(), place.port)).await.map_err(failed)?.collect();
             addresses.retain(|one| !is_narrowed || self.allowed.has_place(place) && self.allowed.has_address(one.ip()));
             if addresses.is_empty() {
@@ -195,12 +202,13 @@ impl Brokers {
         if self.has_store() {
             let read = self.read.notified();
             self.missed.notify_one();
-            // Without an answer, what is known has to do.
+            // If the store does not respond in time, the current list is used.
             let _ = timeout(self.connect_timeout, read).await;
         }
     }
 
-    /// Keeps up with the store until it is dropped. Not by a watch: brokers of the original rewrite their nodes with every load report.
+    /// Polls the metadata store for brokers until it is dropped. It uses no watch, because Pulsar brokers rewrite their
+    /// nodes with every load report.
     pub(crate) async fn follow(&self) {
         let Some(store) = &self.store else { return };
         let mut was_read = true;
@@ -209,7 +217,7 @@ impl Brokers {
             let is_read = found.is_ok();
             match found {
                 Ok(found) => *self.known.lock() = found,
-                Err(error) if was_read => warn!(%error, "cannot read which brokers there are; the last list stays"),
+                Err(error) if was_read => warn!(%error, "cannot read the list of brokers from the metadata store; keeping the previous list"),
                 Err(_) => {}
             }
             was_read = is_read;
@@ -223,7 +231,7 @@ impl Brokers {
         let mut found = Vec::new();
         for name in store.children(REGISTRATIONS).await? {
             let Some(node) = store.get(&format!("{REGISTRATIONS}/{name}")).await? else { continue };
-            // What cannot be read names no address.
+            // A registration that cannot be parsed contributes no address.
             let data: Value = serde_json::from_slice(&node.value).unwrap_or_default();
             let mut take = |data: &Value, door, clear: &str, secured: &str, witness| {
                 let place = self.place(door, data[clear].as_str(), data[secured].as_str());

@@ -1,4 +1,4 @@
-//! What `/metrics` and `/proxy-stats` tell, by the original's names.
+//! The statistics of `/metrics` and `/proxy-stats`, under Pulsar's names.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,16 +9,16 @@ use tokio::time::Instant;
 
 use crate::Sample;
 
-/// Connections to a broker that the client has named.
+/// The traffic of the connections for which the client has named a broker.
 pub(crate) struct Connections {
     tallies: Tallies<Ends, 2>,
     origin: Instant,
 }
 
-/// Client and broker.
+/// The addresses of a connection's client and broker.
 type Ends = (SocketAddr, String);
 
-/// Frames and bytes that a client has sent.
+/// The counter of the frames and bytes that a client has sent.
 pub(crate) type Sent = Tally<Ends, 2>;
 
 impl Connections {
@@ -26,7 +26,7 @@ impl Connections {
         Self { tallies: Tallies::default(), origin: Instant::now() }
     }
 
-    /// `None`: no broker is named; the connection is one for lookups.
+    /// Starts counting a connection. Returns `None` if it names no broker and is therefore only for lookups.
     pub(crate) fn begin(&self, client: SocketAddr, broker: &str) -> Option<Sent> {
         (!broker.is_empty()).then(|| self.tallies.begin((client, broker.to_owned())))
     }
@@ -72,10 +72,10 @@ impl Counter {
 }
 
 impl Counters {
-    /// In Prometheus' text format.
+    /// Renders the counters and `more` in the Prometheus text format.
     pub(crate) fn page(&self, more: &[Sample]) -> String {
         let own = [
-            // Dashboards fill their menus of proxies from it.
+            // Pulsar's dashboards fill their list of proxies from this metric.
             ("jvm_info", "gauge", 1.0),
             ("pulsar_proxy_active_connections", "gauge", (self.opened.get() - self.closed.get()).max(0.0)),
             ("pulsar_proxy_new_connections_total", "counter", self.opened.get()),

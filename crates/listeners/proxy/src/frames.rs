@@ -1,27 +1,28 @@
-//! Finds where frames begin in bytes that pass by, without holding a frame.
+//! Finds the frame boundaries in a relayed byte stream without buffering whole frames.
 
 use pulsar_proto::proto::base_command::Type;
 
-/// Two sizes, the tag of the command's type, and the type: all peers write it first, and all types fit into a byte. A frame that is
-/// written otherwise passes unread, which gains its sender nothing: brokers check for themselves what they are sent.
+/// The bytes needed to identify a frame: two sizes, the tag of the command's type field, and the type. All peers write
+/// that field first, and all types fit into one byte. A frame that is encoded differently is relayed without
+/// inspection, which gains its sender nothing, because brokers check what they receive.
 const HEAD_BYTES: usize = 10;
 const TYPE_TAG: u8 = 0x08;
 
 pub(crate) struct Frames {
-    /// Those that the proxy reads itself.
+    /// The types of the frames that the proxy decodes itself.
     wanted: &'static [Type],
-    /// Of the frame that is passing.
+    /// The bytes that remain of the frame that is being relayed.
     left_bytes: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// So many bytes go to the other side as they are; so many frames begin in them.
+    /// Relay the next `bytes` bytes unchanged; `frames` frames start within them.
     Pass {
         bytes: usize,
         frames: u64,
     },
-    /// A wanted frame begins here.
+    /// An intercepted frame starts here and must be decoded.
     Take,
     Read,
 }
@@ -31,12 +32,13 @@ impl Frames {
         Self { wanted, left_bytes: 0 }
     }
 
-    /// Whether a frame of the proxy's own may go to the other side now.
+    /// Returns whether the stream is between two frames, so that the proxy may insert one of its own.
     pub(crate) fn is_between(&self) -> bool {
         self.left_bytes == 0
     }
 
-    /// What to do with the bytes that have not passed yet. `needs_gap`: a frame of the proxy's own waits for the end of this one.
+    /// Decides what to do with the bytes in `buffer` that are not relayed yet. `needs_gap` means that a frame of the
+    /// proxy's own is waiting for the end of the current one.
     pub(crate) fn step(&mut self, buffer: &[u8], needs_gap: bool) -> Step {
         let (mut bytes, mut frames) = (0, 0);
         loop {
@@ -70,7 +72,7 @@ mod tests {
     #[test]
     fn however_the_bytes_are_cut_wanted_frames_are_taken_and_all_others_pass() {
         let (lookup, ping) = (encoded(CommandLookupTopic::default().into()), encoded(CommandPing::default().into()));
-        // Its payload looks like a wanted frame.
+        // The payload of this frame looks like an intercepted frame.
         let mut send = BytesMut::new();
         encode_payload_command(CommandSend::default(), lookup.len(), &mut send);
         send.extend_from_slice(&lookup);

@@ -1,13 +1,24 @@
-//! A proxy: clients reach all brokers of a cluster through one address, over the binary protocol and over HTTP.
+//! The Pulsar proxy: clients reach all brokers of a cluster through one address, over the binary protocol and over
+//! HTTP.
 //!
-//! What lives here: who a client is and how brokers are told, which addresses are brokers, and carrying bytes between the two. What it
-//! must never know: topics, policies, rights. Brokers decide what a client may do.
+//! The proxy authenticates clients and passes their identity to the brokers, tracks which addresses are brokers, and
+//! relays bytes between the two sides. It must not depend on topics, policies or permissions: the brokers authorize
+//! clients.
 //!
-//! Invariant: nothing is dialled because a client has named it. An address is dialled only as a `brokers::Broker`, and there is one
-//! only for what the operator, the metadata store or a broker has named.
+//! Read [`Proxy::start`] and `brokers` first. `frames`, `renewal`, `address` and `allowed` have unit tests;
+//! `tests/e2e/test_proxy.py` tests the proxy with real clients and with real and scripted brokers.
 //!
-//! Read first: [`Proxy::start`], `brokers`, then `binary` (the handshake), `relay` (what follows it) and `web`. Tests: beside the
-//! cores (`frames`, `renewal`, `place`, `allowed`); with real clients and with real and scripted brokers in `tests/e2e/test_proxy.py`.
+//! # Invariants
+//!
+//! - The proxy never connects to an address just because a client named it. It connects only to a `brokers::Broker`,
+//!   which exists only for addresses that the operator, the metadata store or a broker has named.
+//!
+//! # Where to change what
+//!
+//! - Which brokers the proxy connects to: `brokers` and `allowed`.
+//! - The binary-protocol handshake, and what brokers are told about a client: `binary`.
+//! - Everything after the handshake, including lookups and credential refresh: `relay` and `renewal`.
+//! - HTTP requests and WebSockets: `web`.
 
 mod allowed;
 mod binary;
@@ -42,63 +53,64 @@ pub use connection_limit::Limits as ConnectionLimits;
 pub use http_server::Listener;
 pub use place::{Door, Place};
 
-/// The settings of this room, typed.
+/// The typed settings of a proxy.
 pub struct Settings {
-    /// Who is asked for the owners of topics. Empty: those that are registered.
+    /// The brokers that receive lookups. If empty, those in the metadata store are used.
     pub brokers: Vec<Place>,
-    /// The same for requests over HTTP.
+    /// The brokers that receive HTTP requests. If empty, those in the metadata store are used.
     pub web_brokers: Vec<Place>,
-    /// Narrows to which brokers clients of the binary protocol are connected.
+    /// Restricts the brokers to which binary-protocol clients are connected.
     pub allowed: Allowed,
-    /// `None`: brokers are reached in clear text.
+    /// The TLS client for connections to brokers. `None` means plaintext.
     pub tls: Option<ClientTls>,
-    /// `None`: the proxy is nobody, and brokers see the credentials of clients as if it were not there.
+    /// With `None`, the proxy does not authenticate and passes the clients' credentials through to the brokers
+    /// unchanged.
     pub authentication: Option<Authentication>,
     pub connect_timeout: Duration,
-    /// For the beginning of an answer over HTTP, and for each piece of it.
+    /// The timeout for the start of a broker's HTTP response, and for each further chunk.
     pub http_timeout: Duration,
-    /// For connections of the binary protocol. `None`: one for each core.
+    /// The number of threads for binary-protocol connections. `None` means one per core.
     pub threads: Option<usize>,
     pub connections: ConnectionLimits,
     pub web_limits: http_server::Limits,
-    /// That wait for an answer, of all clients together.
+    /// The maximum number of pending lookups of all clients together.
     pub max_lookups: usize,
     pub web_sockets: bool,
-    /// `/status.html` answers OK only while this file exists; `None`: always.
+    /// The file that must exist for `/status.html` to return OK. With `None`, it always does.
     pub status_file: Option<PathBuf>,
     pub has_metrics: bool,
     pub process_samples: fn() -> Vec<Sample>,
 }
 
-/// Name, `gauge` or `counter`, and value.
+/// A metric sample: its name, its type (`gauge` or `counter`) and its value.
 pub type Sample = (&'static str, &'static str, f64);
 
-/// How clients prove who they are, and the proxy does.
+/// The settings for authenticating clients to the proxy, and the proxy to the brokers.
 pub struct Authentication {
     pub authenticator: Authenticator,
     pub of_request: Box<RequestProof>,
-    /// So long before its credentials end, a client is asked for new ones.
+    /// How long before its credentials expire a client is asked for new ones.
     pub renewal_time: Duration,
-    /// What the proxy shows to brokers.
+    /// The credentials that the proxy presents to brokers.
     pub own: Credentials,
-    /// Brokers get the credentials of clients of the binary protocol, too.
+    /// Whether the credentials of binary-protocol clients are forwarded to the brokers too.
     pub forwards_credentials: bool,
     pub guards_metrics: bool,
 }
 
-/// Who sends a request with these headers and this certificate: read as brokers read them.
+/// Authenticates an HTTP request from its headers and client certificate, in the same way as a broker.
 pub type RequestProof =
     dyn for<'a> Fn(&'a HeaderMap, Option<&'a [u8]>) -> BoxFuture<'a, Result<Identity, Refused>> + Send + Sync;
 
-/// A proxy that serves.
+/// A running proxy.
 pub struct Proxy {
     tasks: JoinSet<()>,
-    /// Each ends when its sender is dropped.
+    /// The HTTP server and each of the threads stop when their sender is dropped.
     web: (oneshot::Sender<()>, JoinHandle<()>),
     threads: Vec<(oneshot::Sender<()>, std::thread::JoinHandle<()>)>,
 }
 
-/// What all connections share.
+/// The state that all connections share.
 struct Shared {
     settings: Settings,
     brokers: Brokers,
@@ -108,14 +120,12 @@ struct Shared {
     connections: Connections,
 }
 
-/// How long requests over HTTP that are under way may hold up the end.
+/// How long HTTP requests in progress may delay shutdown.
 const STOP_TIME: Duration = Duration::from_secs(10);
 
 impl Proxy {
-    /// `store`: where the brokers register. To be called within a runtime, which accepts and serves HTTP.
-    ///
-    /// # Errors
-    /// A thread could not be started.
+    /// Starts the proxy. `store` is the metadata store in which the brokers register. Call it within a runtime, which
+    /// then accepts connections and serves HTTP.
     pub fn start(
         settings: Settings,
         store: Option<Arc<dyn MetadataStore>>,
@@ -129,7 +139,7 @@ impl Proxy {
             let (stop, stopped) = oneshot::channel::<()>();
             let thread = std::thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
                 let _ = runtime.block_on(stopped);
-                // A name that is being resolved is not waited for.
+                // Do not wait for DNS lookups in progress.
                 runtime.shutdown_background();
             })?;
             threads.push((stop, thread));
@@ -165,7 +175,8 @@ impl Proxy {
         Ok(Proxy { tasks, web: (stop, web), threads })
     }
 
-    /// Requests over HTTP are answered first. Other connections are cut: clients send again what has no receipt.
+    /// Stops the proxy. HTTP requests in progress are completed first. Other connections are closed, and their clients
+    /// resend the messages that have no receipt.
     pub async fn stop(self) {
         let Proxy { mut tasks, web: (stop, mut web), threads } = self;
         drop(stop);
@@ -175,13 +186,13 @@ impl Proxy {
         tasks.shutdown().await;
         for (stop, thread) in threads {
             drop(stop);
-            // A panic has been told where it happened.
+            // A panic has already been reported by the thread that panicked.
             let _ = thread.join();
         }
     }
 }
 
-/// Tasks of one type share the runtime's code.
+/// Boxes a task, so that all tasks have one type and the runtime's generic code is instantiated only once.
 fn boxed(task: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
     Box::pin(task)
 }

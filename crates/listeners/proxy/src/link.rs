@@ -1,4 +1,4 @@
-//! One side of a connection, while commands are exchanged one at a time.
+//! One side of a proxied connection, for exchanging commands one at a time, as in the handshake.
 
 use std::io;
 
@@ -8,13 +8,14 @@ use pulsar_proto::proto::CommandPong;
 use pulsar_proto::{Command, FrameDecoder};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// In clear text or over TLS.
+/// A plaintext or TLS stream.
 pub(crate) type Stream = Box<dyn Socket>;
 
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Socket for T {}
 
-/// For frames that the proxy reads itself: the largest holds credentials. All others pass in pieces, whatever their size.
+/// Returns the decoder for the frames that the proxy reads itself, the largest of which holds credentials. All other
+/// frames are relayed in pieces, whatever their size.
 pub(crate) fn decoder() -> FrameDecoder {
     FrameDecoder::new(64 << 10)
 }
@@ -27,7 +28,7 @@ pub(crate) fn encoded(command: Command) -> BytesMut {
 
 pub(crate) struct Link {
     pub(crate) stream: Stream,
-    /// What has come behind the last command.
+    /// The bytes received after the last decoded command.
     pub(crate) buffer: BytesMut,
 }
 
@@ -41,7 +42,7 @@ impl Link {
         self.stream.flush().await
     }
 
-    /// The next command that is not about keeping the connection alive.
+    /// Receives the next command. Keep-alive pings are answered and skipped, as are pongs.
     pub(crate) async fn hear(&mut self) -> io::Result<Command> {
         loop {
             match decoder().decode(&mut self.buffer).map_err(io::Error::other)?.map(|frame| frame.command) {

@@ -1,16 +1,16 @@
-//! Addresses, in one spelling, so that they can be compared.
+//! Broker addresses in a normalized form, so that they can be compared.
 
 use std::fmt;
 use std::net::Ipv6Addr;
 
-/// What is spoken at a port.
+/// The protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Door {
     Binary,
     Web,
 }
 
-/// A host and a port. The host is a name in lower case, or an address without brackets.
+/// A host and a port. The host is a lower-case name, or an IP address without brackets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     pub(crate) host: String,
@@ -18,6 +18,7 @@ pub struct Place {
 }
 
 impl Door {
+    /// Returns the URL scheme of this protocol, with or without TLS.
     pub fn scheme(self, is_tls: bool) -> &'static str {
         self.scheme_and_port(is_tls).0
     }
@@ -33,19 +34,20 @@ impl Door {
 }
 
 impl Place {
-    /// Of `scheme://host:port,host:port`. `None`: it has another form, or another scheme than that of this door.
+    /// Parses `scheme://host:port,host:port`. Returns `None` if the URL is malformed or its scheme does not match the
+    /// protocol.
     pub fn all_of(url: &str, door: Door, is_tls: bool) -> Option<Vec<Place>> {
         let (scheme, port) = door.scheme_and_port(is_tls);
         let hosts = url.strip_prefix(scheme)?.strip_prefix("://")?.trim_end_matches('/');
         hosts.split(',').map(|text| Place::parse(text).or_else(|| Place::parse(&format!("{text}:{port}")))).collect()
     }
 
-    /// The first of them.
+    /// Returns the first address in a URL.
     pub(crate) fn of(url: &str, door: Door, is_tls: bool) -> Option<Place> {
         Place::all_of(url, door, is_tls)?.into_iter().next()
     }
 
-    /// Of `host:port`.
+    /// Parses `host:port`.
     pub(crate) fn parse(text: &str) -> Option<Place> {
         let (host, port) = text.rsplit_once(':')?;
         let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);

@@ -1,5 +1,5 @@
-//! A client and its broker after the handshake. Bytes pass as they are, and no faster than the other side takes them; the proxy
-//! reads only what is about addresses of brokers or about credentials.
+//! Relays a connection between a client and its broker after the handshake. Bytes pass unchanged, and no faster than
+//! the other side accepts them. The proxy decodes only the frames that concern broker addresses or credentials.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -25,27 +25,30 @@ use crate::link::{Link, Stream, decoder, encoded};
 use crate::renewal::{Effect, Event, Renewal, due};
 use crate::{Authentication, Door, Place, Shared};
 
-/// A read takes twice as much as the last one brought, within these bounds.
+/// The bounds of the read size, which is twice what the previous read returned.
 const MIN_READ_BYTES: usize = 4 << 10;
 const MAX_READ_BYTES: usize = 64 << 10;
 
-/// When one side has ended, what is under way from the other one has this long to arrive.
+/// After one side has closed, the time allowed for data in flight from the other side to arrive.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// How long and how far a lookup is followed from broker to broker; clients give up after as much.
+/// The limits on time and redirects for following a lookup from broker to broker. Clients use the same limits.
 const LOOKUP_TIME: Duration = Duration::from_secs(30);
 const MAX_REDIRECTS: usize = 20;
 
-/// Of one connection, so that a client which reads no answers cannot take all. Clients keep to this by default.
+/// The maximum number of pending lookups per connection, so that a client that reads no responses cannot use up the
+/// shared limit. It matches the clients' default.
 const MAX_LOOKUPS: usize = 5000;
 
-/// How often the clock is asked whether credentials have ended: it may be set while they hold.
+/// The interval at which credentials are checked for expiry, because the system clock may be changed while they are
+/// valid.
 const LOOK: Duration = Duration::from_secs(60);
 
-/// Some clients fetch new credentials only when the old ones have ended. They have so long for it, as at a broker.
+/// The grace period after credentials expire, the same as on a broker. Some clients fetch new credentials only after
+/// the old ones have expired.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Why the proxy ends a connection, for the log.
+/// The reason why the proxy closes a connection, for the log.
 type Breach = String;
 
 #[derive(Clone, Copy)]
@@ -57,7 +60,7 @@ enum Side {
 struct Relay<'a> {
     shared: &'a Shared,
     state: Mutex<State<'a>>,
-    /// Frames of the proxy's own. Who finds it full waits.
+    /// The proxy's own frames for the client. Senders wait if the channel is full.
     to_client: mpsc::Sender<BytesMut>,
     redirected: Notify,
     end_moved: Notify,
@@ -67,22 +70,22 @@ struct Relay<'a> {
 struct State<'a> {
     guest: Guest,
     renewal: Renewal,
-    /// When new credentials are due, or the time for them is over.
+    /// The time at which new credentials must be requested or, if they were, must have arrived.
     end: Option<SystemTime>,
-    /// By request id.
+    /// The pending lookups, by request id.
     lookups: BTreeMap<u64, Lookup<'a>>,
-    /// Each with the answer that sends it elsewhere.
+    /// The lookups that the proxy must follow, each with the response that redirected it.
     redirects: Vec<(Lookup<'a>, CommandLookupTopicResponse)>,
 }
 
-/// One that is not answered yet.
+/// A lookup that has no response yet.
 struct Lookup<'a> {
-    /// Encoded, so that it takes no more memory than was counted.
+    /// The request in encoded form, so that it takes no more memory than was accounted for.
     frame: BytesMut,
     _room: SemaphorePermit<'a>,
 }
 
-/// Until either side ends.
+/// Relays the connection until either side closes it.
 pub(crate) async fn run(
     shared: &Shared,
     guest: Guest,
@@ -113,7 +116,8 @@ pub(crate) async fn run(
     let (from_broker, to_broker) = tokio::io::split(broker.stream);
     let mut up = Box::pin(relay.carry(Side::Client, from_client, client.buffer, to_broker, None));
     let mut down = Box::pin(relay.carry(Side::Broker, from_broker, broker.buffer, to_client, Some(own)));
-    // In no order, so that neither direction starves the other. Only a breach drops what is under way.
+    // The branches are polled in random order, so that neither direction starves the other. Data in flight is dropped
+    // only when the proxy closes the connection with an error.
     let other = tokio::select! {
         ended = &mut up => ended.map(|()| down)?,
         ended = &mut down => ended.map(|()| up)?,
@@ -124,7 +128,7 @@ pub(crate) async fn run(
 }
 
 impl Relay<'_> {
-    /// One direction. `own`: frames to be put in between.
+    /// Relays one direction. `own` supplies the proxy's own frames, which are inserted between relayed ones.
     async fn carry(
         &self,
         side: Side,
@@ -168,7 +172,8 @@ impl Relay<'_> {
                 continue;
             }
             buffer.reserve(read_bytes);
-            // The proxy's own first: they are few. A read that is dropped has taken nothing.
+            // The proxy's own frames have priority, because there are few of them. A dropped read has consumed no
+            // bytes.
             tokio::select! {
                 biased;
                 Some(frame) = async { own.as_mut()?.recv().await }, if frames.is_between() => {
@@ -182,13 +187,14 @@ impl Relay<'_> {
         }
         let _ = timeout(LINGER, to.shutdown()).await;
         if !is_heard {
-            // A socket that is closed with unread bytes is reset, and its peer loses the last that it was sent: receipts, mostly.
+            // Drain the socket. Closing it with unread bytes would reset it, and the peer would lose the last data sent
+            // to it, usually receipts.
             let _ = timeout(LINGER, tokio::io::copy(&mut from, &mut tokio::io::sink())).await;
         }
         Ok(())
     }
 
-    /// What the broker gets for it.
+    /// Handles an intercepted command from the client. Returns the command to forward to the broker, if any.
     async fn client_says(&self, command: Command) -> Result<Option<Command>, Breach> {
         let counters = &self.shared.counters;
         match (&command, &self.shared.settings.authentication) {
@@ -196,7 +202,7 @@ impl Relay<'_> {
                 counters.lookups.add(1);
                 if !self.remember(request.request_id, encoded(command.clone())) {
                     counters.rejected_lookups.add(1);
-                    let message = "too many lookups wait at the proxy (maxConcurrentLookupRequests)".to_owned();
+                    let message = "too many lookups are pending at the proxy (maxConcurrentLookupRequests)".to_owned();
                     self.tell(failed(request.request_id, Refusal { code: ServerError::TooManyRequests, message }))
                         .await;
                     return Ok(None);
@@ -214,14 +220,14 @@ impl Relay<'_> {
         Ok(Some(command))
     }
 
-    /// What the client gets for it.
+    /// Handles an intercepted command from the broker. Returns the command to forward to the client, if any.
     fn broker_says(&self, mut command: Command) -> Result<Option<Command>, Breach> {
         match (&mut command, &self.shared.settings.authentication) {
             (Command::LookupTopicResponse(answer), _) => {
                 let answer = CommandLookupTopicResponse::clone(answer);
                 let mut state = self.state.lock();
                 match state.lookups.remove(&answer.request_id) {
-                    // Clients would follow it past the proxy.
+                    // The proxy follows redirects itself, because a client would follow them past the proxy.
                     Some(lookup) if answer.response() == LookupType::Redirect => state.redirects.push((lookup, answer)),
                     Some(_) | None => return Ok(Some(self.through_proxy(answer))),
                 }
@@ -230,12 +236,12 @@ impl Relay<'_> {
             }
             (Command::AuthChallenge(_), Some(authentication)) => {
                 if !authentication.forwards_credentials {
-                    return Err("the proxy's own credentials have ended; a new connection shows new ones".to_owned());
+                    return Err("the proxy's own credentials have expired; the client must reconnect so that the proxy can present new ones".to_owned());
                 }
                 let effect = self.renewal(Event::BrokerAsks, authentication)?;
                 return Ok((effect == Effect::AskClient).then_some(command));
             }
-            // Without a hint at the next owner the client looks it up, through the proxy.
+            // Remove the address of the next owner, so that the client looks it up through the proxy.
             (Command::CloseProducer(close), _) => {
                 (close.assigned_broker_service_url, close.assigned_broker_service_url_tls) = (None, None);
             }
@@ -248,11 +254,11 @@ impl Relay<'_> {
     }
 
     async fn tell(&self, command: Command) {
-        // Without a receiver the connection is ending.
+        // If the receiver is gone, the connection is closing.
         let _ = self.to_client.send(encoded(command)).await;
     }
 
-    /// `false`: there is no room for it.
+    /// Records a pending lookup. Returns `false` if a limit on pending lookups is reached.
     fn remember(&self, request_id: u64, frame: BytesMut) -> bool {
         let Ok(room) = self.shared.lookups.try_acquire_many(frame.len().div_ceil(1024) as u32) else { return false };
         let mut state = self.state.lock();
@@ -263,7 +269,7 @@ impl Relay<'_> {
         fits
     }
 
-    /// The broker that an answer names.
+    /// Returns the broker that a lookup response names, and records it as a known broker.
     fn named(&self, answer: &CommandLookupTopicResponse) -> Result<Place, Refusal> {
         let brokers = &self.shared.brokers;
         let (clear, secured) = (answer.broker_service_url.as_deref(), answer.broker_service_url_tls.as_deref());
@@ -275,7 +281,8 @@ impl Relay<'_> {
         Ok(place)
     }
 
-    /// Whether the client speaks TLS or not, it is to name the address that the proxy dials.
+    /// Rewrites a lookup response so that the client connects through the proxy. Whether or not the client uses TLS, it
+    /// must name the address that the proxy connects to.
     fn through_proxy(&self, mut answer: CommandLookupTopicResponse) -> Command {
         let owner = match answer.response() {
             LookupType::Failed => return answer.into(),
@@ -293,11 +300,11 @@ impl Relay<'_> {
         }
     }
 
-    /// Brokers of the original redirect while a bundle has no owner. Never ends.
+    /// Follows the redirects of lookups, which Pulsar brokers send while a bundle has no owner. Never returns.
     async fn follow_redirects(&self) -> Result<(), Breach> {
         loop {
             self.redirected.notified().await;
-            // The partitions of a topic come together, and share these.
+            // The lookups for a topic's partitions arrive together and share these connections.
             let mut links = Vec::new();
             let redirects = std::mem::take(&mut self.state.lock().redirects);
             for (mut lookup, answer) in redirects {
@@ -321,7 +328,7 @@ impl Relay<'_> {
     ) -> Result<CommandLookupTopicResponse, Refusal> {
         for _ in 0..MAX_REDIRECTS {
             let place = self.named(&answer)?;
-            // Taken out, so that one whose answer is still to come is not used again.
+            // Take the connection out of the list, so that it is not reused while a response is outstanding.
             let open = links.iter().position(|(known, _)| *known == place);
             let mut link = match open {
                 Some(at) => links.swap_remove(at).1,
@@ -334,7 +341,7 @@ impl Relay<'_> {
             let again = CommandLookupTopic { authoritative: answer.authoritative, ..request.clone() };
             link.say(again.into()).await.map_err(lost)?;
             let Command::LookupTopicResponse(next) = link.hear().await.map_err(lost)? else {
-                return Err(Refusal::not_ready(format!("broker {place} does not answer the lookup")));
+                return Err(Refusal::not_ready(format!("broker {place} sent an unexpected response to the lookup")));
             };
             links.push((place, link));
             answer = CommandLookupTopicResponse::clone(&next);
@@ -345,14 +352,15 @@ impl Relay<'_> {
         Ok(answer)
     }
 
-    /// Ends when the client has no credentials any more. A broker that only has the proxy's word cannot see to that.
+    /// Asks the client for new credentials in time, and returns an error once they have expired. A broker that only
+    /// gets the role from the proxy cannot enforce this.
     async fn watch_credentials(&self) -> Result<(), Breach> {
         let Some(authentication) = &self.shared.settings.authentication else { return std::future::pending().await };
         loop {
             let end = self.state.lock().end;
             let left = end.map_or(LOOK, |end| end.duration_since(now()).unwrap_or_default());
             if !left.is_zero() {
-                // Either is a reason to look again.
+                // Both branches just restart the check.
                 tokio::select! {
                     () = sleep(left.min(LOOK)) => {}
                     () = self.end_moved.notified() => {}
@@ -369,7 +377,7 @@ impl Relay<'_> {
                     auth_data: Some("PulsarAuthRefresh".into()),
                 }),
             };
-            // A client that does not read must not stop the clock.
+            // A client that does not read must not be able to block the expiry check.
             let _ = timeout(GRACE, self.tell(challenge.into())).await;
         }
     }
@@ -388,7 +396,8 @@ impl Relay<'_> {
         Ok(effect)
     }
 
-    /// New credentials have to be of the same role: the broker goes on with the one that it was told.
+    /// Authenticates refreshed credentials. They must be for the same role, because the broker keeps the role that it
+    /// was given at the handshake.
     async fn check(&self, response: &CommandAuthResponse, authentication: &Authentication) -> Result<(), Breach> {
         let data = response.response.as_ref().and_then(|shown| shown.auth_data.clone()).unwrap_or_default();
         let method = self.state.lock().guest.method().to_owned();
@@ -396,10 +405,10 @@ impl Relay<'_> {
         let renewed = authentication.authenticator.prove(presented).await.map_err(|refused| refused.to_string())?;
         let mut state = self.state.lock();
         if state.guest.identity.as_ref().is_none_or(|identity| identity.role != renewed.role) {
-            return Err("its new credentials are those of another role".to_owned());
+            return Err("the client's new credentials are for a different role".to_owned());
         }
         state.guest.connect.auth_data = Some(data);
-        // Who has answered with the old ones is asked once more at their end.
+        // A client that responded with its old credentials is asked once more when they expire.
         let lead = if renewed.expires == state.guest.expires() { Duration::ZERO } else { authentication.renewal_time };
         state.end = due(renewed.expires, lead, now());
         state.guest.identity = Some(renewed);
@@ -408,7 +417,7 @@ impl Relay<'_> {
     }
 }
 
-/// `false`: nobody reads there any more.
+/// Writes and flushes `bytes`. Returns `false` if the peer no longer reads.
 async fn write(to: &mut WriteHalf<Stream>, bytes: &[u8]) -> bool {
     to.write_all(bytes).await.is_ok() && to.flush().await.is_ok()
 }
@@ -418,7 +427,7 @@ fn failed(request_id: u64, Refusal { code, message }: Refusal) -> Command {
     CommandLookupTopicResponse { request_id, response, error, message: Some(message), ..Default::default() }.into()
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
 pub(crate) fn now() -> SystemTime {
     SystemTime::now()
 }

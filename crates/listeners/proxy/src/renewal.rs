@@ -1,11 +1,15 @@
-//! When a client is asked for new credentials. The proxy and the broker may both want them, at about the same time.
+//! The state machine that decides when a client is asked for new credentials. The proxy and the broker may both want
+//! them at about the same time.
 
 use std::time::{Duration, SystemTime};
 
-/// Invariant: the client has at most one question open, and the broker gets credentials only when it has asked for them.
+/// The state of a connection's credential refresh.
+///
+/// Invariant: the client has at most one outstanding challenge, and the broker gets credentials only if it has asked
+/// for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Renewal {
-    /// The client's library cannot be asked.
+    /// The client library does not support credential refresh.
     Impossible,
     Held,
     Asked,
@@ -14,7 +18,7 @@ pub(crate) enum Renewal {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event {
-    /// New credentials are due, or the time for showing them is over.
+    /// New credentials are due, or the deadline for presenting them has passed.
     TimeOver,
     BrokerAsks,
     ClientAnswers,
@@ -40,15 +44,16 @@ impl Renewal {
             (Asked, Event::ClientAnswers) => (Held, Effect::Check),
             (AskedForBroker, Event::ClientAnswers) => (Held, Effect::CheckAndPassOn),
             (Asked | AskedForBroker, Event::TimeOver) | (Impossible, Event::TimeOver | Event::BrokerAsks) => {
-                (*self, Effect::Close("its credentials have ended, and there are no others"))
+                (*self, Effect::Close("the client's credentials have expired and were not refreshed"))
             }
-            (Held | Impossible, Event::ClientAnswers) => (*self, Effect::Close("nobody has asked for its credentials")),
+            (Held | Impossible, Event::ClientAnswers) => (*self, Effect::Close("the client sent credentials that were not requested")),
         };
         effect
     }
 }
 
-/// New credentials are due `lead` before these expire, or half-way there.
+/// Returns when new credentials are due: `lead` before the current ones expire, but no earlier than halfway from `now`
+/// to their expiry.
 pub(crate) fn due(expires: Option<SystemTime>, lead: Duration, now: SystemTime) -> Option<SystemTime> {
     expires.map(|end| end - lead.min(end.duration_since(now).unwrap_or_default() / 2))
 }
@@ -57,7 +62,8 @@ pub(crate) fn due(expires: Option<SystemTime>, lead: Duration, now: SystemTime) 
 mod tests {
     use super::*;
 
-    /// `t`: the time is over, `b`: the broker asks, `c`: the client answers. `?`: ask, `.`: wait, `+`: check, `>`: and pass on, `!`: close.
+    /// Events: `t`: the time is over; `b`: the broker asks; `c`: the client responds. Effects: `?`: ask the client;
+    /// `.`: wait; `+`: check; `>`: check and forward; `!`: close.
     fn check(mut renewal: Renewal, events: &str, expected: &str) {
         let event = |letter| match letter {
             't' => Event::TimeOver,

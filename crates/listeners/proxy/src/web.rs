@@ -1,4 +1,5 @@
-//! Requests over HTTP: the proxy's own pages, and all others passed on to a broker, whose redirects are followed here.
+//! HTTP requests to the proxy. It serves its own pages and forwards all other requests to a broker, following the
+//! brokers' redirects itself.
 
 use std::io;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::{Authentication, Door, Place, Shared, boxed};
 const ORIGINAL: &str = "x-original-principal";
 const METHOD: &str = "x-pulsar-auth-method-name";
 
-/// Headers that are about one connection, not about the request.
+/// The hop-by-hop headers, which apply to one connection and are not forwarded.
 const OF_ONE_HOP: [&str; 9] = [
     "connection",
     "expect",
@@ -43,7 +44,7 @@ const OF_ONE_HOP: [&str; 9] = [
 
 const MAX_REDIRECTS: usize = 10;
 
-/// Of answers that the proxy reads itself.
+/// The maximum size of the responses that the proxy parses itself.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
 
 struct Refusal(StatusCode, String);
@@ -54,10 +55,10 @@ impl From<DialError> for Refusal {
     }
 }
 
-/// What is sent to one broker after the other.
+/// A request that is forwarded to a broker, and again to each broker that it is redirected to.
 struct Errand {
     method: Method,
-    /// With the query.
+    /// The path, including the query.
     path: String,
     headers: HeaderMap,
     body: Bytes,
@@ -100,11 +101,11 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
                 (&Method::GET, "/proxy-stats/topics") => {
                     refuse(StatusCode::PRECONDITION_FAILED, "Proxy doesn't have logging level 2")
                 }
-                _ => refuse(StatusCode::NOT_IMPLEMENTED, "looking into frames (proxyLogLevel) is not supported yet"),
+                _ => refuse(StatusCode::NOT_IMPLEMENTED, "frame inspection (proxyLogLevel) is not supported yet"),
             };
         }
         Some("ws") if !settings.web_sockets => {
-            return refuse(StatusCode::NOT_FOUND, "this proxy passes no WebSockets on (webSocketServiceEnabled)");
+            return refuse(StatusCode::NOT_FOUND, "WebSocket forwarding is disabled on this proxy (webSocketServiceEnabled)");
         }
         Some("admin" | "lookup" | "topics" | "ws") => {}
         _ => return refuse(StatusCode::NOT_FOUND, "there is no such page"),
@@ -115,23 +116,24 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
         headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
     }
     headers.remove(header::CONTENT_LENGTH);
-    // The port has read it, within its limits.
-    let Ok(body) = to_bytes(body, usize::MAX).await else { return refuse(StatusCode::BAD_REQUEST, "broken body") };
+    // The HTTP server has already read the body and enforced its size limit.
+    let Ok(body) = to_bytes(body, usize::MAX).await else { return refuse(StatusCode::BAD_REQUEST, "cannot read the request body") };
     let errand = Errand { method: head.method, path: path_of(&head.uri), headers, body };
     let Ok(answer) = timeout(settings.http_timeout, pass_on(shared, errand)).await else {
-        let reason = "the broker has not answered in time (httpProxyTimeout); it may still carry the request out";
+        let reason = "the broker did not respond in time (httpProxyTimeout); it may still execute the request";
         return refuse(StatusCode::GATEWAY_TIMEOUT, reason);
     };
     let mut answer = answer?;
     match upgrade.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS) {
-        // It holds the client's seat, and ends with either side.
+        // The tunnel holds the client's connection permit and ends when either side closes.
         Some(client) => drop(tokio::spawn(boxed(tunnel(client, hyper::upgrade::on(&mut answer), expires)))),
         None => *answer.headers_mut() = end_to_end(answer.headers()),
     }
     Ok(answer.map(|body| in_pieces(body, settings.http_timeout)))
 }
 
-/// For super-users. Only brokers know who is one: the client has to be allowed a page of theirs that takes the same right.
+/// Serves the connection statistics, which are for superusers only. Only brokers know the superusers, so the proxy
+/// checks that the client may read a broker page that requires the same permission.
 async fn connections(shared: &Shared, mut headers: HeaderMap) -> Result<Response, Refusal> {
     headers.remove(header::CONTENT_LENGTH);
     let path = "/admin/v2/broker-stats/load-report".to_owned();
@@ -146,8 +148,9 @@ async fn connections(shared: &Shared, mut headers: HeaderMap) -> Result<Response
     Ok(([(header::CONTENT_TYPE, "application/json")], shared.connections.page().to_string()).into_response())
 }
 
-/// Finds out who asks, and says so in `headers`. A token or password goes on to the broker, as through the original's proxy; for
-/// clients without one the proxy shows its own. Returns when the client's credentials end.
+/// Authenticates a request and adds the original principal to `headers`. As with Pulsar's proxy, a token or password is
+/// forwarded to the broker; for clients without one, the proxy presents its own credentials. Returns when the client's
+/// credentials expire.
 async fn vouch(
     authentication: &Authentication,
     head: &Parts,
@@ -156,20 +159,20 @@ async fn vouch(
     let remote = head.extensions.get::<Remote>();
     let certificate = remote.and_then(|remote| remote.certificate.as_deref());
     let identity = (authentication.of_request)(headers, certificate).await.map_err(|reason| {
-        // Without the path, which may hold a secret.
+        // The path is not logged, because it may contain a secret.
         let from = remote.map(|remote| tracing::field::display(remote.address));
-        info!(from, %reason, "a request was refused: nobody knows who sends it");
+        info!(from, %reason, "authentication of an HTTP request failed");
         Refusal(StatusCode::UNAUTHORIZED, "Authentication required".to_owned())
     })?;
-    // Blanks at its ends would be lost on the way, and make it another role.
+    // Leading or trailing whitespace would be stripped from the header, which would turn the role into a different one.
     let role = HeaderValue::from_str(&identity.role).ok().filter(|_| identity.role.trim() == &*identity.role);
-    let role = role.ok_or_else(|| Refusal(StatusCode::FORBIDDEN, "the role cannot be told in a header".to_owned()))?;
+    let role = role.ok_or_else(|| Refusal(StatusCode::FORBIDDEN, "the role cannot be represented in an HTTP header".to_owned()))?;
     headers.insert(ORIGINAL, role);
     if !headers.contains_key(header::AUTHORIZATION) {
         headers.remove(METHOD);
         let own = authentication.own.authorization().await.map_err(|error| {
-            warn!(%error, "the proxy has no credentials to show");
-            Refusal(StatusCode::BAD_GATEWAY, "the proxy cannot prove to brokers who it is".to_owned())
+            warn!(%error, "cannot obtain the proxy's own credentials");
+            Refusal(StatusCode::BAD_GATEWAY, "the proxy cannot authenticate to the brokers".to_owned())
         })?;
         if let Some(own) = own.and_then(|own| HeaderValue::from_str(&own).ok()) {
             headers.insert(header::AUTHORIZATION, own);
@@ -196,15 +199,16 @@ async fn pass_on(shared: &Shared, mut errand: Errand) -> Result<Response<Incomin
     let (mut place, mut stream) = brokers.dial_any(Door::Web).await?;
     for _ in 0..MAX_REDIRECTS {
         let answer = errand.send(&place, stream).await.map_err(|error| {
-            let reason = format!("broker {place} has not answered, and may have carried the request out: {error}");
+            let reason = format!("broker {place} did not respond, but may have executed the request: {error}");
             Refusal(StatusCode::BAD_GATEWAY, reason)
         })?;
         let Some((there, path)) = redirect(&answer, brokers.is_tls()) else { return Ok(answer) };
-        // Brokers also send to other clusters, whose addresses anybody with the right may have entered: clients go there themselves.
+        // Brokers also redirect to other clusters, whose addresses any user with the permission may have entered.
+        // Clients must follow such redirects themselves.
         let Some(broker) = confirm(shared, &errand, &there).await else { return Ok(answer) };
         (stream, place, errand.path) = (brokers.dial(&broker).await?, there, path);
     }
-    Err(Refusal(StatusCode::BAD_GATEWAY, "the brokers do not agree on who serves this".to_owned()))
+    Err(Refusal(StatusCode::BAD_GATEWAY, "too many redirects: the brokers do not agree on which of them serves this request".to_owned()))
 }
 
 fn redirect(answer: &Response<Incoming>, is_tls: bool) -> Option<(Place, String)> {
@@ -213,7 +217,8 @@ fn redirect(answer: &Response<Incoming>, is_tls: bool) -> Option<(Place, String)
     Some((Place::of(&format!("{}://{}", uri.scheme()?, uri.authority()?), Door::Web, is_tls)?, path_of(&uri)))
 }
 
-/// Without a metadata store the cluster is asked, with the client's rights: for the owner of the topic, or else for its brokers.
+/// Checks that a redirect target is a broker of this cluster. Without a metadata store, the proxy asks the cluster with
+/// the client's permissions: for the owner of the topic, or else for the list of brokers.
 async fn confirm(shared: &Shared, errand: &Errand, place: &Place) -> Option<Broker> {
     let brokers = &shared.brokers;
     let known = brokers.find(Door::Web, place).await.ok();
@@ -224,7 +229,8 @@ async fn confirm(shared: &Shared, errand: &Errand, place: &Place) -> Option<Brok
         let Some((asked, answer)) = errand.ask(shared, path).await else { continue };
         let owner = brokers.place(Door::Web, answer["httpUrl"].as_str(), answer["httpUrlTls"].as_str());
         let mut listed = answer.as_array().into_iter().flatten().filter_map(|id| Place::parse(id.as_str()?));
-        // The list has ports in clear text. That for TLS is believed if it is the one that the operator has named.
+        // The list contains only plaintext ports. A TLS port is trusted if it is the one that the operator has
+        // configured.
         let is_tls_port = brokers.is_tls() && place.port == asked.port;
         if owner.as_ref() == Some(place) || listed.any(|one| one == *place || is_tls_port && one.host == place.host) {
             brokers.named(Door::Web, place);
@@ -234,7 +240,7 @@ async fn confirm(shared: &Shared, errand: &Errand, place: &Place) -> Option<Brok
     brokers.find(Door::Web, place).await.ok()
 }
 
-/// Of the topic that a request is about.
+/// Returns the lookup path for the topic that a request refers to, if there is one.
 fn lookup_path(path: &str) -> Option<String> {
     let rest = path.strip_prefix("/admin/v2/").or(path.strip_prefix("/topics/"))?;
     let parts: Vec<&str> = rest.split('?').next()?.split('/').collect();
@@ -256,15 +262,17 @@ impl Errand {
         *request.headers_mut() = self.headers.clone();
         request.headers_mut().insert(header::HOST, place.to_string().parse().map_err(io::Error::other)?);
         let mut settings = hyper::client::conn::http1::Builder::new();
-        // The Java client finds the properties of a message only under headers that are spelled as the broker spells them.
+        // The Java client finds message properties only if the header names keep the broker's capitalization.
         let handshake = settings.preserve_header_case(true).max_buf_size(128 << 10).handshake(TokioIo::new(stream));
         let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
-        // It ends when the answer is read or dropped, and whoever reads hears of its failure.
+        // The task ends when the response is read or dropped; a connection failure surfaces to the reader of the
+        // response.
         tokio::spawn(boxed(async { drop(connection.with_upgrades().await) }));
         sender.send_request(request).await.map_err(io::Error::other)
     }
 
-    /// A question of the proxy's own, in the name of the same client: who has answered, and what.
+    /// Sends a `GET` request of the proxy's own with the same client's credentials. Returns the broker that responded
+    /// and its JSON response.
     async fn ask(&self, shared: &Shared, path: String) -> Option<(Place, Value)> {
         let mut headers = HeaderMap::new();
         for name in ["authorization", METHOD, ORIGINAL] {
@@ -280,7 +288,7 @@ impl Errand {
     }
 }
 
-/// As fast as the client takes them.
+/// Streams a response body as fast as the client reads it, with a timeout for each chunk.
 fn in_pieces(body: Incoming, patience: Duration) -> Body {
     Body::from_stream(futures_util::stream::try_unfold(body, move |mut body| async move {
         let frame = timeout(patience, body.frame()).await?.transpose().map_err(io::Error::other)?;
@@ -293,11 +301,11 @@ async fn tunnel(client: OnUpgrade, broker: OnUpgrade, expires: Option<SystemTime
     let (Ok(client), Ok(broker)) = (client.await, broker.await) else { return };
     let halves = |side| tokio::io::split(Box::new(TokioIo::new(side)) as Stream);
     let ((mut from_client, mut to_client), (mut from_broker, mut to_broker)) = (halves(client), halves(broker));
-    // WebSockets say farewell before either side ends, so nothing is lost with the other direction.
+    // WebSockets exchange close frames before either side disconnects, so dropping the other direction loses nothing.
     tokio::select! {
         _ = tokio::io::copy(&mut from_client, &mut to_broker) => {}
         _ = tokio::io::copy(&mut from_broker, &mut to_client) => {}
-        // A broker that asks nobody for credentials would go on.
+        // Close the tunnel when the credentials expire, because a broker without authentication would keep it open.
         () = sleep(left.unwrap_or_default()), if left.is_some() => {}
     }
 }

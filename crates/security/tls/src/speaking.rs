@@ -1,4 +1,4 @@
-//! Versions and ciphers, by the names that operators write.
+//! TLS versions and cipher suites, selected by the names that are used in configuration files.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::TlsError;
 const VERSIONS: &[(&str, &SupportedProtocolVersion)] = &[("TLSv1.3", &TLS13), ("TLSv1.2", &TLS12)];
 const VERSION_NAMES: &str = "TLSv1.3, TLSv1.2";
 
-/// What each is called in the registry, which Java follows, and by OpenSSL.
+/// The supported cipher suites, each with its IANA name, which Java uses, and its OpenSSL name.
 const CIPHERS: &[(&str, &str, CipherSuite)] = &[
     ("TLS_AES_256_GCM_SHA384", "TLS_AES_256_GCM_SHA384", CipherSuite::TLS13_AES_256_GCM_SHA384),
     ("TLS_AES_128_GCM_SHA256", "TLS_AES_128_GCM_SHA256", CipherSuite::TLS13_AES_128_GCM_SHA256),
@@ -48,7 +48,7 @@ const CIPHERS: &[(&str, &str, CipherSuite)] = &[
     ),
 ];
 
-/// Which versions and ciphers of TLS are used: by default all that are here, which are those without known weaknesses.
+/// The enabled TLS versions and cipher suites. The default is all supported ones, none of which has known weaknesses.
 #[derive(Clone)]
 pub struct Speaking {
     pub(crate) provider: Arc<CryptoProvider>,
@@ -56,10 +56,11 @@ pub struct Speaking {
 }
 
 impl Speaking {
-    /// Reads lists as operators write them, `TLSv1.3,TLSv1.2` and `TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,…`; an empty one is all.
+    /// Parses lists such as `TLSv1.3,TLSv1.2` and `TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,…`. An empty list enables
+    /// everything that is supported.
     ///
     /// # Errors
-    /// What is unknown or unsafe is refused with a list of what there is.
+    /// A name is unknown or insecure. The error lists the supported ones.
     pub fn parse(versions: &str, ciphers: &str) -> Result<Speaking, TlsError> {
         let mut speaking = Speaking::default();
         let versions = names(versions).map(|given| {
@@ -101,7 +102,7 @@ impl std::fmt::Debug for Speaking {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ciphers: Vec<_> = self.provider.cipher_suites.iter().map(|suite| suite.suite()).collect();
         let versions: Vec<_> = self.versions.iter().map(|version| version.version).collect();
-        f.debug_struct("Speaking").field("versions", &versions).field("ciphers", &ciphers).finish()
+        f.debug_struct("ProtocolSettings").field("versions", &versions).field("ciphers", &ciphers).finish()
     }
 }
 
@@ -127,7 +128,7 @@ mod tests {
             (
                 "TLSv1.3,TLSv1.1",
                 "",
-                Err("`TLSv1.1` is not a version of TLS that is spoken here: expected TLSv1.3, TLSv1.2"),
+                Err("`TLSv1.1` is not a supported TLS version: expected TLSv1.3, TLSv1.2"),
             ),
             ("SSLv3", "", Err("`SSLv3`")),
             ("", "TLS_RSA_WITH_AES_128_CBC_SHA", Err("TLS_AES_256_GCM_SHA384, TLS_AES_128_GCM_SHA256")),

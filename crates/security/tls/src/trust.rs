@@ -1,4 +1,4 @@
-//! Beliefs that differ from the ordinary ones: verifiers that let more people in, and never fewer than they were asked to.
+//! Relaxed certificate verifiers, for configurations that turn off the host name check or certificate verification.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 
 use crate::old;
 
-/// Servers of trusted authorities, whatever host their certificate names.
+/// Accepts server certificates from trusted CAs, whatever host they name.
 #[derive(Debug)]
 pub(crate) struct AnyHost(pub(crate) Arc<dyn ServerCertVerifier>);
 
@@ -26,7 +26,7 @@ impl ServerCertVerifier for AnyHost {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // The name is looked at last, when everything else was found right.
+            // rustls checks the name last, so this error means that all other checks passed.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => Ok(ServerCertVerified::assertion()),
@@ -57,11 +57,11 @@ impl ServerCertVerifier for AnyHost {
     }
 }
 
-/// Whoever has the key of the certificate that he shows, be it of any authority or none.
+/// Accepts any certificate, whoever issued it, as long as the peer proves that it has the private key.
 #[derive(Debug)]
 pub(crate) struct Anybody {
     pub(crate) provider: Arc<CryptoProvider>,
-    /// Of clients: whether they may come without a certificate.
+    /// Whether clients must present a certificate. It has no effect when servers are verified.
     pub(crate) must_show: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What is made of files, made anew when they change.
+//! Rebuilds a value from its files when they change, so that certificates can be rotated without a restart.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 
 use crate::TlsError;
 
-/// What was made of the files as they are now, or as they last were of use.
+/// A value built from the current files or, if those are unusable, from their last usable version.
 pub(crate) struct Upkeep<T> {
     files: Vec<PathBuf>,
-    /// How often the files are looked at, at most. `None`: never again.
+    /// The minimum interval between checks of the files. `None` disables reloading.
     refresh: Option<Duration>,
     make: Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>,
     current: Mutex<Current<T>>,
@@ -22,7 +22,7 @@ struct Current<T> {
     looked_at: Instant,
 }
 
-/// By which a changed file is known.
+/// The modification time and length by which a change of a file is detected.
 type Stamp = (SystemTime, u64);
 
 impl<T: Clone> Upkeep<T> {
@@ -32,7 +32,7 @@ impl<T: Clone> Upkeep<T> {
         now: Instant,
         make: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
     ) -> Result<Self, TlsError> {
-        // Before reading: a file that changes in between is read again the next time.
+        // Take the stamps before reading, so that a file that changes in between is read again at the next check.
         let stamps = stamps(&files);
         let current = Mutex::new(Current { made: make()?, stamps, looked_at: now });
         Ok(Self { files, refresh, make: Box::new(make), current })
@@ -50,11 +50,11 @@ impl<T: Clone> Upkeep<T> {
                 match (self.make)() {
                     Ok(made) => {
                         current.made = made;
-                        tracing::info!(files, "read changed TLS files");
+                        tracing::info!(files, "reloaded changed TLS files");
                     }
                     Err(error) => {
                         let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-                        tracing::warn!(%error, cause, files, "changed TLS files are unusable, what they held before stays in use");
+                        tracing::warn!(%error, cause, files, "changed TLS files are unusable; keeping the previous certificates and keys");
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! Who gets in with which certificate, and which files are refused.
+//! Tests which certificates are accepted in a handshake, and which files are rejected.
 
 #![allow(clippy::unwrap_used, reason = "test code outside of test functions")]
 
@@ -13,7 +13,7 @@ use tls::rustls::pki_types::{CertificateDer, ServerName};
 use tls::{ClientSettings, ClientTls, Clients, Identity, ServerSettings, ServerTls, Speaking};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Files of two authorities, `ca` and `others`, and of those that they have signed.
+/// The files of two CAs, `ca` and `others`, and of the certificates that they have signed.
 struct Files {
     folder: TempDir,
 }
@@ -76,7 +76,8 @@ impl Files {
     }
 }
 
-/// The certificate that the server knows the client by, once a byte went there and back; or what both sides say.
+/// Runs a handshake and echoes one byte. Returns the client certificate that the server trusts, or the results of both
+/// sides if either failed.
 async fn shake_hands(server: &ServerTls, client: &ClientTls) -> Result<Option<Vec<u8>>, String> {
     let (here, there) = tokio::io::duplex(1 << 16);
     let accepting = async {
@@ -104,7 +105,8 @@ async fn who_gets_in() {
     let files = Files::new();
     let der = |name: &str| CertificateDer::from_pem_file(files.path(name)).unwrap().to_vec();
     let (any, any_shown) = (Clients::Any { must_show: false }, Clients::Any { must_show: true });
-    // The server's certificate, whom it lets in, the client's certificate; whether the server knows the client, or why not.
+    // Columns: the server's certificate, its client policy, the client's certificate, and whether the server identifies
+    // the client or else the error.
     for (server, clients, client, expected) in [
         ("server", Clients::Wanted, None, Ok(false)),
         ("server", Clients::Wanted, Some("app"), Ok(true)),
@@ -162,7 +164,7 @@ async fn changed_files_are_taken_and_damaged_ones_are_not() {
     replace("server", "strange");
     assert!(shake_hands(&server, &client).await.is_ok(), "its key is not there yet");
     replace("server.key", "strange.key");
-    // The keys are of one length, and the clock of the file system may not have moved since the first was written.
+    // Both keys have the same length, and the file system's clock may not have advanced since the first was written.
     let key = fs::File::options().write(true).open(files.path("server.key")).unwrap();
     key.set_modified(std::time::UNIX_EPOCH).unwrap();
     assert!(shake_hands(&server, &client).await.unwrap_err().contains("UnknownIssuer"));
@@ -194,10 +196,10 @@ fn files_that_are_refused_by_name() {
         assert!(error.contains(expected) && error.contains(&blamed), "{error}");
     }
     let nobody = ServerSettings { trusted: None, ..files.server("server", Clients::Required) };
-    assert!(ServerTls::new(nobody).unwrap_err().to_string().contains("no file names the authorities"));
+    assert!(ServerTls::new(nobody).unwrap_err().to_string().contains("no file with trusted CA certificates"));
 }
 
-/// As the commands in the original's documentation make them.
+/// The commands in Pulsar's documentation create such certificates.
 #[tokio::test]
 async fn clients_with_certificates_of_the_first_version() {
     let files = Files::new();
@@ -210,7 +212,7 @@ async fn clients_with_certificates_of_the_first_version() {
             (old.join("ca"), any, "app", Ok(true)),
             (files.path("ca"), Clients::Wanted, "app", Err("UnknownIssuer")),
             (files.path("ca"), any, "app", Ok(false)),
-            // Of an authority that has only the name of the trusted one.
+            // This certificate is from a CA that merely has the same name as the trusted one.
             (old.join("ca"), Clients::Wanted, "forged", Err("BadSignature")),
         ] {
             let speaking = Speaking::parse(version, "").unwrap();

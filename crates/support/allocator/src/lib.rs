@@ -1,30 +1,34 @@
-//! How the process's allocator treats large blocks, and what is free.
+//! Tunes the C library's allocator: how it handles large blocks, and when it returns free memory to the operating
+//! system.
 //!
-//! Lives here: the calls to the C library that tell it. Must never know: anything of ours. Its test is
-//! `tests/e2e/test_memory.py`, which measures what the whole process holds.
+//! This crate contains only the calls to the C library, which are the only `unsafe` code in the product. It must not
+//! depend on any other Hulse crate. Besides its unit tests, `tests/e2e/test_memory.py` measures the memory of the whole
+//! process.
 
-/// Blocks from this size on get a mapping of their own, in bytes: above the blocks that sockets are read into, which come and
-/// go too often to be mapped each time, and below most commits.
+/// The size in bytes from which a block gets its own `mmap`. It is above the size of socket read buffers, which are
+/// allocated too often to be mapped each time, and below the size of most commits.
 #[cfg(target_env = "gnu")]
 const OWN_MAPPING: libc::c_int = 384 << 10;
 
-/// What a thread's heap may keep free at its end, in bytes. Setting [`OWN_MAPPING`] freezes this at 128 KiB, with which the blocks
-/// that sockets are read into would be given back and faulted in again all the time.
+/// The free bytes that a thread's heap may keep at its end. Setting [`MMAP_THRESHOLD`] would otherwise fix this at 128
+/// KiB, and socket read buffers would constantly be released and faulted in again.
 #[cfg(target_env = "gnu")]
 const KEPT_FREE: libc::c_int = 8 << 20;
 
-/// From now on the memory of a large block goes back to the system when the block is freed.
+/// Makes the allocator return the memory of a large block to the operating system as soon as the block is freed.
 ///
-/// Of itself the GNU C library stops doing so: with the first large block that is freed it decides to serve its like from the
-/// heap of the thread that asks. Ours are filled on one thread and freed on another, and between two that are long gone there
-/// is always a small one that stays: with messages of 5 MB under a limit of 128 MB the process kept 160 MB of which it used
-/// 100. Costs the zeroing of each new block by the system, some 0.2 s for each GB. Other C libraries need no such call.
+/// By default, glibc stops doing this once the first large block is freed, and then serves blocks of that size from the
+/// heap of the requesting thread. Hulse fills such blocks on one thread and frees them on another, and small long-lived
+/// blocks between them fragment the heap: with 5 MB messages and a 128 MB limit, the process held 160 MB and used 100
+/// MB of it. The cost is that the kernel zeroes each new block, about 0.2 s per GB. Other C libraries need no such
+/// call.
 pub fn give_back_large_blocks() {
     #[cfg(target_env = "gnu")]
     {
-        #[expect(unsafe_code, reason = "the C library has no other way to be told")]
-        // SAFETY: mallopt takes two integers and no pointers, and takes the allocator's own lock, so that it may be called at
-        // any time from any thread. It changes where later blocks come from; every block remembers how to be freed.
+        #[expect(unsafe_code, reason = "the allocator can only be configured through this C function")]
+        // SAFETY: mallopt takes two integers and no pointers, and takes the allocator's own lock, so it may be called
+        // at any time from any thread. It only changes where later blocks come from; every block records how it must be
+        // freed.
         let taken = unsafe {
             libc::mallopt(libc::M_MMAP_THRESHOLD, OWN_MAPPING) & libc::mallopt(libc::M_TRIM_THRESHOLD, KEPT_FREE)
         };
@@ -32,12 +36,12 @@ pub fn give_back_large_blocks() {
     }
 }
 
-/// Gives all whole pages that are free back to the system. Takes some ten milliseconds for a large heap, in which other threads may
-/// wait for memory: for times when there is little to do. Other C libraries need no such call.
+/// Returns all completely free pages to the operating system. Call it when the process is idle: it takes some ten
+/// milliseconds for a large heap, and other threads may wait for memory meanwhile. Other C libraries need no such call.
 pub fn give_back_free_pages() {
     #[cfg(target_env = "gnu")]
     {
-        #[expect(unsafe_code, reason = "the C library has no other way to be told")]
+        #[expect(unsafe_code, reason = "free pages can only be released through this C function")]
         // SAFETY: malloc_trim takes an integer and no pointer, and takes the allocator's own locks, so that it may be called at any time
         // from any thread. It touches free memory only.
         let _ = unsafe { libc::malloc_trim(0) };
@@ -46,7 +50,7 @@ pub fn give_back_free_pages() {
 
 #[cfg(test)]
 mod tests {
-    /// In bytes; `None` where there is no `/proc`.
+    /// Returns the resident memory in bytes, or `None` if there is no `/proc`.
     fn resident() -> Option<usize> {
         let text = std::fs::read_to_string("/proc/self/statm").ok()?;
         Some(text.split(' ').nth(1)?.parse::<usize>().ok()? * 4096)

@@ -1,11 +1,12 @@
-//! Joining CRC32C checksums without passing over the bytes again.
+//! Combines CRC32C checksums without reading the bytes again.
 //!
-//! Lives here: [`join`] and [`Shift`]. Must never know: what the bytes mean, how checksums of bytes are computed.
-//! Tests: below, against a pass over everything and against the customary method.
+//! The crate provides [`join`] and [`Shift`]. It must not depend on what the bytes mean or on how their checksums are
+//! computed. The tests in this file compare it with a checksum over all bytes and with `crc32c::crc32c_combine`.
 //!
-//! `crc(a ++ b) = crc(a) * x^(8 * len(b)) + crc(b)` in the field of the polynomial. The factor depends on the length of `b`
-//! alone, so one [`Shift`] serves all checksums that end in the same payload. It costs one multiplication for each byte of
-//! the number `len(b)`, where `crc32c::crc32c_combine` takes 7 µs for 1 KB, more than the pass it saves.
+//! `crc(a ++ b) = crc(a) * x^(8 * len(b)) + crc(b)` in the field of the polynomial. The factor depends only on the
+//! length of `b`, so one [`Shift`] serves all checksums that end in the same payload. It costs one multiplication for
+//! each byte of the number `len(b)`. By comparison, `crc32c::crc32c_combine` takes 7 µs for 1 KB, which is more than
+//! the pass over the bytes that it saves.
 
 /// The reflected polynomial of CRC32C (Castagnoli).
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -13,25 +14,26 @@ const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// `x^0` in reflected form.
 const ONE: u32 = 1 << 31;
 
-/// `x^(8 * n * 256^k)` at `[k][n]`: for each byte of a length.
+/// `POWERS[k][n]` is `x^(8 * n * 256^k)`, the factor for a length whose byte `k` is `n`.
 static POWERS: [[u32; 256]; 8] = powers();
 
-/// At `[k][n]`: `x^32` times the polynomial whose byte `k` is `n`.
+/// `OVERFLOWS[k][n]` is `x^32` times the polynomial whose byte `k` is `n`.
 static OVERFLOWS: [[u32; 256]; 4] = overflows();
 
-/// Moves a checksum past `len` further bytes.
+/// The factor that advances a checksum over a given number of further bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Shift {
     factor: u32,
 }
 
 impl Shift {
+    /// Computes the shift over `len` bytes.
     pub fn past(len: usize) -> Shift {
         let bytes = len.to_le_bytes().into_iter().zip(&POWERS).filter(|(byte, _)| *byte != 0);
         Shift { factor: bytes.map(|(byte, powers)| powers[usize::from(byte)]).reduce(multiply).unwrap_or(ONE) }
     }
 
-    /// The CRC32C of `a ++ b`, where `b` is as long as this shift says.
+    /// Returns the CRC32C of `a ++ b`, where `b` has the length that this shift was computed for.
     pub fn join(self, crc_of_a: u32, crc_of_b: u32) -> u32 {
         multiply(self.factor, crc_of_a) ^ crc_of_b
     }
@@ -44,7 +46,8 @@ pub fn join(crc_of_a: u32, crc_of_b: u32, len_of_b: usize) -> u32 {
 
 /// The product of two polynomials modulo [`POLYNOMIAL`], all reflected: bit 31 is `x^0`.
 fn multiply(a: u32, b: u32) -> u32 {
-    // Integers of which only every fourth bit is used multiply like polynomials: up to eight ones meet, whose carries fit in between.
+    // Integers that use only every fourth bit multiply like polynomials: at most eight ones are summed in one position,
+    // and their carries fit into the unused bits.
     let part = |number: u64, which: usize| number & (0x1111_1111_1111_1111 << (which % 4));
     let mut product = 0;
     for wanted in 0..4 {
@@ -60,7 +63,7 @@ fn multiply(a: u32, b: u32) -> u32 {
         .fold(low_powers, |sum, (byte, of)| sum ^ of[usize::from(byte)])
 }
 
-/// The same, for the tables.
+/// Like [`multiply`], but bit by bit, for building the tables at compile time.
 const fn multiply_by_bits(a: u32, mut b: u32) -> u32 {
     let mut product = 0;
     let mut bit = 0;

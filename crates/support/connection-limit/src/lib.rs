@@ -1,8 +1,11 @@
-//! Who may stay connected to a port, and who has to go when it is full.
+//! Connection limits for a port, and the choice of which connection to evict when a limit is reached.
 //!
-//! What lives here: limits of connections, and the choice between them. A connection is *at work* while something would be lost with
-//! it; else it *waits*, and gives its seat to a newcomer when there is no other. So strangers who only hold connections open keep
-//! nobody out. What it must never know: protocols, sockets. Read first: [`Seats::take`], then `table`, which decides, with its tests.
+//! A connection is *busy* while closing it would lose work; otherwise it is *idle*. At a limit, the connection that has
+//! been idle longest is evicted in favor of the new one, so untrusted clients cannot lock others out by merely holding
+//! connections open. A busy connection is never evicted.
+//!
+//! The crate must not depend on protocols or sockets. Read [`ConnectionLimiter::acquire`] first, then `table`, which
+//! makes the decisions and contains most of the tests.
 
 mod table;
 
@@ -16,39 +19,40 @@ use tokio::sync::oneshot;
 
 use crate::table::Table;
 
-/// How many connections there may be. `None`: no limit.
+/// The maximum numbers of connections. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     pub in_all: Option<usize>,
-    /// From one address.
+    /// The limit for connections from one IP address.
     pub by_address: Option<usize>,
-    /// Those that are not at work.
+    /// The limit for idle connections.
     pub waiting: Option<usize>,
 }
 
-/// Everybody who could make room is at work.
+/// A limit is reached, and all connections that could be evicted are busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Full {
-    #[error("as many connections are at work as there may be")]
+    #[error("the connection limit is reached and all connections are busy")]
     InAll,
-    #[error("as many connections of {0} are at work as one address may have")]
+    #[error("the per-address connection limit of {0} is reached and all its connections are busy")]
     ByAddress(IpAddr),
 }
 
-/// The seats of one port, or of several that share them. Cheap to clone.
+/// Enforces the connection limits of one port, or of several that share them. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Seats {
     table: Arc<Mutex<Table<oneshot::Sender<()>>>>,
 }
 
-/// The seat of one connection; dropping it frees the seat.
+/// The permit of one connection to stay open. Dropping it frees its slot.
 #[derive(Debug)]
 pub struct Seat {
     seats: Seats,
     id: u64,
 }
 
-/// Resolves when the seat has gone to another: the connection is to be ended without a word. Never while it is at work.
+/// A future that resolves when the connection is evicted, after which it must be closed without a response. It never
+/// resolves while the connection is busy.
 #[derive(Debug)]
 pub struct Replaced(oneshot::Receiver<()>);
 
@@ -57,26 +61,26 @@ impl Seats {
         Self { table: Arc::new(Mutex::new(Table::new(limits))) }
     }
 
-    /// A seat for a connection that has just come, and waits.
+    /// Acquires a permit for a new connection, which starts out idle. This may evict another idle connection.
     ///
     /// # Errors
-    /// [`Full`]: nobody can be sent away for it.
+    /// [`LimitReached`]: no connection can be evicted for it.
     pub fn take(&self, address: IpAddr) -> Result<(Seat, Replaced), Full> {
         let (end, ended) = oneshot::channel();
         let (id, replaced) = self.table.lock().take(address, end)?;
-        // Tells it, without the lock.
+        // Dropping the sender notifies the evicted connection. This is done outside the lock.
         drop(replaced);
         Ok((Seat { seats: self.clone(), id }, Replaced(ended)))
     }
 }
 
 impl Seat {
-    /// The connection is at work from now on. `false`: its seat has gone to another, and it must not begin.
+    /// Marks the connection as busy. Returns `false` if it has been evicted, in which case it must not start any work.
     pub fn begin(&self) -> bool {
         self.seats.table.lock().begin(self.id)
     }
 
-    /// It waits again.
+    /// Marks the connection as idle again.
     pub fn rest(&self) {
         self.seats.table.lock().rest(self.id);
     }
@@ -93,7 +97,7 @@ impl Future for Replaced {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // Nobody sends anything: the other end is dropped.
+        // Nothing is ever sent: eviction drops the sender.
         Pin::new(&mut self.0).poll(cx).map(|_| ())
     }
 }
@@ -116,7 +120,7 @@ mod tests {
             replaced.await;
             assert!(!first.begin());
             drop(first);
-            assert!(second.begin(), "the seat is not the first one's to free");
+            assert!(second.begin(), "dropping an evicted permit does not free its successor's slot");
             assert_eq!(seats.take(address).unwrap_err(), Full::InAll);
             drop(second);
             seats.take(address).unwrap();

@@ -1,22 +1,23 @@
-//! The decision itself, without sockets, clocks or locks.
+//! The eviction decisions, without sockets, clocks or locks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use crate::{Full, Limits};
 
-/// Who sits where. `C`: the handle by which a connection is ended.
+/// The connections that hold a permit. `C` is the handle with which a connection is closed.
 ///
-/// Invariant: a connection that is at work is never sent away for another.
+/// Invariant: a busy connection is never evicted.
 #[derive(Debug)]
 pub(crate) struct Table<C> {
     limits: Limits,
-    /// Numbers connections, and the moments at which they began to wait.
+    /// The counter that numbers both connections and the moments at which they become idle.
     next: u64,
     seated: HashMap<u64, Seated<C>>,
-    /// Those that are not at work, the one that has waited longest first.
+    /// The ids of the idle connections, ordered by when they became idle, oldest first.
     waiting: BTreeMap<u64, u64>,
-    /// Strangers choose these keys: the map must be one that they cannot make slow.
+    /// The number of connections per address. Untrusted clients choose these keys, so the map needs a hasher that
+    /// resists hash flooding.
     by_address: HashMap<IpAddr, usize>,
 }
 
@@ -24,7 +25,7 @@ pub(crate) struct Table<C> {
 struct Seated<C> {
     address: IpAddr,
     connection: C,
-    /// Its place among those that wait. `None`: it is at work.
+    /// The connection's key in the idle queue. `None` means that it is busy.
     waits_since: Option<u64>,
 }
 
@@ -33,13 +34,14 @@ impl<C> Table<C> {
         Self { limits, next: 0, seated: HashMap::new(), waiting: BTreeMap::new(), by_address: HashMap::new() }
     }
 
-    /// Seats a connection, which waits at first. Answers its number, and whom it has replaced: that one has to be ended.
+    /// Admits a connection, which starts out idle. Returns its id and the connection that it evicted, if any, which the
+    /// caller must close.
     pub(crate) fn take(&mut self, address: IpAddr, connection: C) -> Result<(u64, Option<C>), Full> {
-        // The same host, whichever kind of socket it came to.
+        // An IPv4 address and its IPv4-mapped IPv6 form are the same host.
         let address = address.to_canonical();
         let is_reached = |limit: Option<usize>, count: usize| limit.is_some_and(|limit| count >= limit);
         let from_here = self.by_address.get(&address).copied().unwrap_or(0);
-        // Whoever has used up the share of his address makes room among his own.
+        // An address that has reached its own limit can only evict its own connections.
         let leaves = if is_reached(self.limits.by_address, from_here) {
             let mut waiting = self.waiting.values();
             let own = waiting.find(|id| self.seated.get(id).is_some_and(|seated| seated.address == address));
@@ -59,7 +61,7 @@ impl<C> Table<C> {
         Ok((id, replaced))
     }
 
-    /// The connection is at work from now on. `false`: its seat has gone to another, and it must not begin.
+    /// Marks a connection as busy. Returns `false` if it has been evicted, in which case it must not start any work.
     pub(crate) fn begin(&mut self, id: u64) -> bool {
         let Some(seated) = self.seated.get_mut(&id) else { return false };
         if let Some(since) = seated.waits_since.take() {
@@ -68,7 +70,7 @@ impl<C> Table<C> {
         true
     }
 
-    /// It waits again.
+    /// Marks a connection as idle again.
     pub(crate) fn rest(&mut self, id: u64) {
         let since = self.number();
         if let Some(seated) = self.seated.get_mut(&id)
@@ -79,7 +81,7 @@ impl<C> Table<C> {
         }
     }
 
-    /// It has ended, or has to.
+    /// Removes a connection that has closed or is being evicted, and returns its handle.
     pub(crate) fn leave(&mut self, id: u64) -> Option<C> {
         let seated = self.seated.remove(&id)?;
         if let Some(since) = seated.waits_since {
@@ -106,8 +108,9 @@ mod tests {
 
     use super::*;
 
-    /// Connections are called by letters, in the order in which they come. `a1`: one comes from address 1; `a!`: it begins to work;
-    /// `a.`: it waits again; `a-`: it ends. `-a`: it had to go; `x`, `X`: somebody was refused, because of the address or of all.
+    /// Connections are named by letters in the order of their arrival. Events: `a1`: `a` connects from address 1; `a!`:
+    /// it becomes busy; `a.`: it becomes idle; `a-`: it closes. Results: `-a`: `a` was evicted; `x`, `X`: a connection
+    /// was rejected by the per-address or the total limit.
     fn check(limits: Limits, events: &str, expected: &str) {
         let mut table = Table::new(limits);
         let mut ids = HashMap::new();
@@ -136,19 +139,19 @@ mod tests {
         let limits = |in_all, by_address, waiting| Limits { in_all, by_address, waiting };
         let (none, two_in_all) = (Limits::default(), limits(Some(2), None, None));
         check(none, "a1 b1 c1 d1", "");
-        // Whoever waits longest.
+        // The connection that has been idle longest is evicted.
         check(two_in_all, "a1 b2 c3 d3", "-a -b");
         check(two_in_all, "a1 b2 a! a. c3", "-b");
-        // Never one that is at work.
+        // A busy connection is never evicted.
         check(two_in_all, "a1 a! b2 c3", "-b");
         check(two_in_all, "a1 a! b2 b! c3", "X");
         check(two_in_all, "a1 a! b2 b! c3 a- d3", "X");
-        // An address makes room among its own, and takes nobody else's.
+        // An address at its limit evicts only its own connections.
         let one_by_address = limits(Some(2), Some(1), None);
         check(one_by_address, "a1 b2 c2", "-b");
         check(one_by_address, "a1 b2 b! c2", "x");
         check(one_by_address, "a1 b2 b- c2", "");
-        // Those who are at work do not count among those who wait.
+        // Busy connections do not count towards the idle limit.
         check(limits(None, None, Some(2)), "a1 a! b1 c1 d1", "-b");
     }
 
@@ -169,11 +172,12 @@ mod tests {
         let (second, replaced) = table.take(address, 'b').unwrap();
         assert_eq!((replaced, table.begin(first), table.begin(second)), (Some('a'), false, true));
         table.rest(first);
-        assert_eq!(table.take(address, 'c').unwrap_err(), Full::InAll, "a seat that is gone waits for nothing");
+        assert_eq!(table.take(address, 'c').unwrap_err(), Full::InAll, "an evicted connection does not become idle again");
     }
 
     proptest! {
-        /// Whatever happens: no limit is passed, nobody at work is sent away, and what is counted is there.
+        /// For any sequence of events, no limit is exceeded, no busy connection is evicted, and the counts match the
+        /// table.
         #[test]
         fn limits_hold(events in prop::collection::vec((0..5_u8, 0..4_u8, any::<prop::sample::Index>()), 0..200)) {
             let limits = Limits { in_all: Some(6), by_address: Some(3), waiting: Some(4) };

@@ -1,10 +1,10 @@
-//! One HTTP request, in clear or over TLS, that ends in time and whose answer has a largest size.
+//! A minimal HTTP and HTTPS client: one request, with a timeout and a limit on the size of the response.
 //!
-//! Lives here: [`send`], which opens a connection, asks once and closes it. Redirects are answers like others, proxies of the
-//! environment are not looked at: what is sent goes to the address that the caller names and to nobody else. Must never know:
-//! what is asked for, and who may ask.
+//! [`send`] opens a connection, sends one request and closes the connection. It does not follow redirects and ignores
+//! proxy environment variables, so a request only ever goes to the address that the caller names. The crate must not
+//! depend on what is requested or on authorization.
 //!
-//! Tests: beside it, against servers on loopback.
+//! The tests are in `tests.rs` and use servers on loopback.
 
 use std::fmt;
 use std::future::Future;
@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 pub use hyper::{HeaderMap, Method, StatusCode, header};
 
-/// What is asked. Its text never shows headers and body: they hold credentials.
+/// An HTTP request. Its `Debug` output omits the headers and the body, which may hold credentials.
 #[derive(Clone)]
 pub struct Request<'a> {
     pub method: Method,
@@ -36,14 +36,14 @@ pub struct Request<'a> {
     pub body: Bytes,
 }
 
-/// How long the whole may take, the connection included, and how large the answer's body may be.
+/// The timeout of the whole request, including connecting, and the maximum size of the response body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     pub time: Duration,
     pub answer_bytes: usize,
 }
 
-/// What came back, whole.
+/// A complete HTTP response.
 #[derive(Debug, Clone)]
 pub struct Answer {
     pub status: StatusCode,
@@ -51,30 +51,30 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-/// Why there is no answer. `server`: scheme, host and port, nothing of the path.
+/// The reason why a request got no response. `server` holds scheme, host and port, but never the path.
 #[derive(Debug, Error)]
 pub enum RequestError {
-    /// The address is not repeated: it may hold a password.
+    /// The URL is invalid. The message omits it, because it may contain a password.
     #[error("cannot parse the address of a request: expected http://HOST[:PORT]/PATH or https://…, without a password")]
     Address,
-    #[error("{server} wants TLS, for which there are no settings")]
+    #[error("{server} requires TLS, but no TLS settings are configured")]
     NoTls { server: String },
     #[error("cannot connect to {server}")]
     Connect { server: String, source: std::io::Error },
-    /// The server is not believed, or does not believe us.
-    #[error("cannot speak TLS with {server}")]
+    /// The client does not trust the server's certificate, or the server rejected the client.
+    #[error("the TLS handshake with {server} failed")]
     Handshake { server: String, source: std::io::Error },
     #[error("{server} did not answer within {after:?}")]
     Timeout { server: String, after: Duration },
-    #[error("{server} answers with more than {limit_bytes} bytes")]
+    #[error("the response from {server} is larger than {limit_bytes} bytes")]
     TooLarge { server: String, limit_bytes: usize },
     /// Whether the request took effect is unknown.
-    #[error("{server} does not answer in HTTP")]
+    #[error("{server} did not send a valid HTTP response")]
     Http { server: String, source: Box<dyn std::error::Error + Send + Sync> },
 }
 
 impl<'a> Request<'a> {
-    /// Asks for what is there.
+    /// Creates a `GET` request without headers.
     pub fn get(url: &'a str) -> Self {
         Request { method: Method::GET, url, headers: HeaderMap::new(), body: Bytes::new() }
     }
@@ -86,12 +86,13 @@ impl fmt::Debug for Request<'_> {
     }
 }
 
-/// Asks once. Dropped half-way it closes the connection; whether the request took effect is then unknown.
+/// Sends one request. If the future is dropped midway, the connection is closed and it is unknown whether the request
+/// took effect.
 ///
-/// `tls` is for `https://` addresses and says which servers are believed; without it they are refused.
+/// `tls` determines which servers are trusted for `https://` URLs; without it, such URLs are rejected.
 ///
 /// # Errors
-/// [`RequestError`]; a status that says no is an answer, not an error.
+/// See [`RequestError`]. A response with an error status is returned as a response, not as an error.
 pub async fn send(request: Request<'_>, limits: Limits, tls: Option<&ClientTls>) -> Result<Answer, RequestError> {
     let place = Place::parse(request.url).ok_or(RequestError::Address)?;
     let server = place.server.clone();
@@ -119,7 +120,7 @@ async fn connect_and_ask(
     ask(secured, request, place, limits).await
 }
 
-/// The largest head of an answer.
+/// The maximum size of a response's status line and headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
 async fn ask(
@@ -152,10 +153,11 @@ async fn ask(
     beside(connection, exchange).await
 }
 
-/// The outcome of `work`, which needs `connection` to be driven. What goes wrong with the connection is told to `work`.
+/// Awaits `work` while polling `connection`, which it depends on. A connection failure surfaces as an error of `work`.
 async fn beside<T>(connection: impl Future, work: impl Future<Output = T>) -> T {
     tokio::pin!(connection, work);
-    // The connection may end first, when everything has come but not been read; it loses nothing by that.
+    // The connection may finish first, when the response has arrived but has not been read yet. Nothing is lost in that
+    // case.
     tokio::select! {
         done = &mut work => return done,
         _ = &mut connection => {}
@@ -163,7 +165,7 @@ async fn beside<T>(connection: impl Future, work: impl Future<Output = T>) -> T 
     work.await
 }
 
-/// A part of a path or of a form, with everything escaped that means something there.
+/// Percent-encodes a path segment or form value, leaving only unreserved characters as they are.
 pub fn escaped(part: &str) -> String {
     let escape = |byte: u8| match byte {
         byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => char::from(byte).to_string(),
@@ -172,7 +174,7 @@ pub fn escaped(part: &str) -> String {
     part.bytes().map(escape).collect()
 }
 
-/// The bytes that were escaped, in their place; what is no escape stays.
+/// Percent-decodes `text`. Invalid escape sequences are kept as they are.
 pub fn unescaped(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -186,15 +188,15 @@ pub fn unescaped(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// Where a request goes.
+/// The parsed destination of a request.
 #[derive(Debug, PartialEq, Eq)]
 struct Place {
-    /// For errors: `http://HOST:PORT`.
+    /// The server for error messages: `http://HOST:PORT`.
     server: String,
-    /// For the resolver: without the brackets of IPv6.
+    /// The host for DNS resolution, without the brackets of an IPv6 address.
     host: String,
     port: u16,
-    /// Whom the server must prove to be. `None`: in clear.
+    /// The name that the server's certificate must match. `None` for plain HTTP.
     tls_name: Option<ServerName<'static>>,
     authority: header::HeaderValue,
     path: Uri,
@@ -210,7 +212,7 @@ impl Place {
             "https" => 443,
             _ => return None,
         };
-        // Without a number behind a colon there is no port, and no default is meant either.
+        // A colon that is not followed by a valid port is an error; it does not select the default port.
         let port = match authority.as_str().strip_prefix(authority.host())? {
             "" => default_port,
             _ => authority.port_u16()?,

@@ -1,3 +1,5 @@
+//! Tests of the HTTP client against scripted servers on loopback.
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,7 +13,8 @@ use super::{Limits, Method, Place, Request, RequestError, escaped, header, send,
 
 const LIMITS: Limits = Limits { time: Duration::from_secs(5), answer_bytes: 100 };
 
-/// Serves one connection: takes a request that ends with `until`, answers, and keeps the socket open until the peer goes.
+/// Serves one connection: reads a request that ends with `until`, sends `answer`, and keeps the socket open until the
+/// peer closes it.
 async fn server(until: &'static str, answer: String) -> (String, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -19,9 +22,9 @@ async fn server(until: &'static str, answer: String) -> (String, JoinHandle<Stri
         let (mut socket, _) = listener.accept().await.unwrap();
         let mut request = Vec::new();
         while !request.ends_with(until.as_bytes()) {
-            assert_ne!(socket.read_buf(&mut request).await.unwrap(), 0, "the request is not whole");
+            assert_ne!(socket.read_buf(&mut request).await.unwrap(), 0, "the request is incomplete");
         }
-        // A peer that has read enough may be gone.
+        // The peer may close the connection once it has read enough.
         let _ = socket.write_all(answer.as_bytes()).await;
         let _ = socket.read(&mut [0]).await;
         String::from_utf8(request).unwrap()
@@ -50,7 +53,7 @@ async fn a_request_and_its_answer() {
     assert_eq!((&lines[..], body), (&expected[..], "a=1"));
 }
 
-/// A password in a header that leaves for another host is a password lost.
+/// Following a redirect could leak the credentials in a header to another host.
 #[tokio::test]
 async fn redirects_are_not_followed() {
     let (other, serving) = server("\r\n\r\n", String::new()).await;
@@ -88,7 +91,7 @@ async fn silence_ends() {
     }
 }
 
-/// Serves one connection over TLS, with a certificate for `name` that `ca.pem` vouches for.
+/// Serves one connection over TLS, with a certificate for `name` that `ca.pem` verifies.
 async fn secured(name: &str, folder: &Path) -> String {
     let own = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
     std::fs::write(folder.join("ca.pem"), own.cert.pem()).unwrap();
@@ -106,7 +109,7 @@ async fn secured(name: &str, folder: &Path) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
-        // A client that does not believe us ends the handshake.
+        // A client that does not trust the certificate aborts the handshake.
         let Ok(mut socket) = acceptor.accept(listener.accept().await.unwrap().0).await else { return };
         let _ = socket.read(&mut [0; 1000]).await;
         socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nsecret").await.unwrap();
@@ -117,7 +120,7 @@ async fn secured(name: &str, folder: &Path) -> String {
 
 #[tokio::test]
 async fn over_tls_only_the_named_host_is_believed() {
-    for (name, expected) in [("localhost", Ok("secret")), ("other", Err("cannot speak TLS with https://localhost"))] {
+    for (name, expected) in [("localhost", Ok("secret")), ("other", Err("the TLS handshake with https://localhost"))] {
         let folder = tempfile::tempdir().unwrap();
         let url = secured(name, folder.path()).await;
         let settings = ClientSettings { trusted: Some(folder.path().join("ca.pem")), ..ClientSettings::default() };

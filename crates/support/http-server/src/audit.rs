@@ -1,4 +1,4 @@
-//! The line that each administrative change leaves in the log.
+//! The audit log line that each administrative change produces.
 
 use std::net::SocketAddr;
 
@@ -7,29 +7,30 @@ use tracing::info;
 
 use crate::browsers::without_token;
 
-/// A request that is to change something, and what came of it. Reading leaves no line.
+/// A modifying request and its outcome. Read-only requests are not audited.
 ///
-/// Its lines have a target of their own, `audit`, so that the log's filter can keep or drop them alone.
+/// The lines have their own log target, `audit`, so that a log filter can keep or drop them separately.
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
-    /// Who has proved to be himself; `None`: nobody was asked to.
+    /// The authenticated role. `None` if authentication is disabled.
     pub role: Option<&'a str>,
-    /// For whom a proxy asks.
+    /// The original principal, on whose behalf a proxy acts.
     pub original: Option<&'a str>,
     pub from: Option<SocketAddr>,
     pub method: &'a Method,
-    /// Path and query: what is done, and to what.
+    /// The path and query, which identify the operation and its object.
     pub path: &'a str,
     pub status: StatusCode,
 }
 
 impl Change<'_> {
-    /// Whether requests with this method change nothing.
+    /// Returns whether requests with this method are read-only.
     pub fn is_reading(method: &Method) -> bool {
         method.is_safe()
     }
 
-    /// Text of strangers is quoted and escaped by whoever writes the log: it cannot look like another field or line.
+    /// Writes the audit line. The log formatter quotes and escapes client-supplied text, so it cannot forge another
+    /// field or line.
     pub fn note(&self) {
         let Self { role, original, from, method, path, status } = *self;
         let from = from.map(|address| address.to_string());
@@ -69,7 +70,7 @@ mod tests {
         }
     }
 
-    /// What the log holds after one change; `json`: as machines read it.
+    /// Returns the log output for one event, in JSON if `json` is set.
     fn line(json: bool, change: Change<'_>) -> String {
         let log = Log::default();
         let writer = log.clone();

@@ -1,4 +1,4 @@
-//! Bodies of requests: they are read whole, so that whoever serves one never waits for a stranger.
+//! Reads request bodies completely before they are served, so that a handler never waits for a slow client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,31 +10,32 @@ use hyper::body::Body;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-/// How long a body may take at least, and the rate at which a longer one has to come.
+/// The base timeout for receiving a body. It is extended by one second for each `BYTES_PER_SECOND` bytes received.
 const BODY_TIME: Duration = Duration::from_secs(30);
 const BYTES_PER_SECOND: usize = 1024;
 
-/// So much of a body belongs to its connection: strangers who hold all memory for large ones keep no ordinary request out.
+/// The part of a body that does not count against the shared memory budget, so that clients who exhaust the budget with
+/// large bodies cannot block ordinary requests.
 const OWN_BYTES: usize = 16 << 10;
 
-/// Why a request is not served.
+/// The reason why a request body could not be received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unread {
     TooLarge,
     TooSlow,
-    /// Others hold what there is for bodies.
+    /// Other requests have used up the memory budget for bodies.
     NoMemory,
-    /// It has not come to its end, or is not as the headers say.
+    /// The body ended early or does not match the headers.
     Broken,
 }
 
 impl Unread {
     pub(crate) fn reason(self) -> &'static str {
         match self {
-            Self::TooLarge => "the body is larger than a request may have",
-            Self::TooSlow => "the body does not come in time",
-            Self::NoMemory => "too many large bodies at once",
-            Self::Broken => "the body is broken off or malformed",
+            Self::TooLarge => "the request body exceeds the size limit",
+            Self::TooSlow => "timed out reading the request body",
+            Self::NoMemory => "too many large request bodies at once",
+            Self::Broken => "the request body is truncated or malformed",
         }
     }
 }
@@ -55,13 +56,15 @@ impl IntoResponse for Unread {
     }
 }
 
-/// The original's page of its web server, whose reason clients take from the status line. The connection ends with it.
+/// Builds the error page that Pulsar's web server sends; clients take the reason from the status line. The connection
+/// is closed afterwards.
 fn page(status: StatusCode, advice: &str) -> Response {
     let text = format!("<html><body><h2>HTTP ERROR {status}</h2>{advice}</body></html>");
     (status, [(header::CONNECTION, "close")], Html(text)).into_response()
 }
 
-/// The whole body, and its place in memory, to be kept until the request is served.
+/// Reads the whole body. Returns it with its share of the memory budget, which must be kept until the request is
+/// served.
 pub(crate) async fn receive(
     body: impl Body<Data = Bytes>,
     max_bytes: usize,
@@ -77,7 +80,7 @@ pub(crate) async fn receive(
         let deadline = start + BODY_TIME + Duration::from_secs((whole.len() / BYTES_PER_SECOND) as u64);
         let frame = timeout_at(deadline, std::future::poll_fn(|cx| body.as_mut().poll_frame(cx))).await;
         let Some(frame) = frame.map_err(|_| Unread::TooSlow)? else { break };
-        // What comes behind the body says nothing here.
+        // Trailers are ignored.
         let Ok(data) = frame.map_err(|_| Unread::Broken)?.into_data() else { continue };
         if data.len() > max_bytes - whole.len() {
             return Err(Unread::TooLarge);
@@ -89,7 +92,7 @@ pub(crate) async fn receive(
             Some(place) => place.merge(more),
             None => place = Some(more),
         }
-        // Copied: a slice of a few bytes would keep the whole buffer that it was read into.
+        // Copy the data, because a slice of a few bytes would pin the whole buffer that it was read into.
         whole.extend_from_slice(&data);
     }
     Ok((whole.freeze(), place))

@@ -1,9 +1,11 @@
-//! Browsers cannot give a WebSocket headers: they bring `?token=`, with or without `Bearer`.
+//! Tokens in query strings. Browsers cannot set headers on a WebSocket, so they pass `?token=`, with or without
+//! `Bearer`.
 
 use axum::extract::Query;
 use axum::http::{HeaderMap, Method, Uri, header};
 
-/// Puts such a token where other clients have theirs.
+/// Copies the `token` query parameter of a WebSocket handshake into the `Authorization` header, unless that header is
+/// set.
 pub(crate) fn take_token(method: &Method, uri: &Uri, headers: &mut HeaderMap) {
     if method == Method::GET
         && headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
@@ -15,7 +17,7 @@ pub(crate) fn take_token(method: &Method, uri: &Uri, headers: &mut HeaderMap) {
     }
 }
 
-/// Path and query for a log: without the value of a token, whether it was taken or not.
+/// Returns a path and query for logging, with the value of any `token` parameter hidden, whether or not it was used.
 pub(crate) fn without_token(target: &str) -> String {
     let Some((path, query)) = target.split_once('?') else { return target.to_owned() };
     let pairs: Vec<&str> =

@@ -1,4 +1,4 @@
-//! The life of one connection.
+//! Serves one HTTP connection: the TLS handshake, its requests, and its shutdown.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -28,16 +28,17 @@ use crate::browsers::take_token;
 use crate::socket::{Answer, Socket, Turn};
 use crate::{Change, Client, Port, Remote};
 
-/// How long a handshake may take.
+/// The timeout for the TLS handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
 
-/// How long the headers of a request may take, waiting for it included: the original's web server waits for so long.
+/// The timeout for a request's headers, including the idle time before the request. Pulsar's web server uses the same
+/// value.
 const HEADER_TIME: Duration = Duration::from_secs(30);
 
-/// Bytes that wait for the socket at once; at least what a request's headers may have.
+/// The size of a connection's buffer in bytes. It is raised to the header limit if that is larger.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Serves a connection to its end.
+/// Serves a connection until it closes or is evicted.
 pub(crate) async fn serve<S>(
     stream: TcpStream,
     address: SocketAddr,
@@ -50,7 +51,7 @@ pub(crate) async fn serve<S>(
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + Unpin + 'static,
     S::Future: Send,
 {
-    // Small answers are not to wait for more.
+    // Disable Nagle's algorithm, so that small responses are sent immediately.
     let _ = stream.set_nodelay(true);
     let refused = |reason: &dyn std::fmt::Display| port.refusals.refused(address, reason);
     let whole = async {
@@ -65,13 +66,13 @@ pub(crate) async fn serve<S>(
                 talk(stream, remote, seat, &port, service, stopped).await;
             }
             Ok(Err(error)) if tls::is_clear_text(&error) => {
-                refused(&"this port is for HTTPS only, and the client speaks without TLS");
+                refused(&"the client sent plain HTTP to an HTTPS port");
             }
             Ok(Err(error)) => refused(&format_args!("the TLS handshake failed: {error}")),
             Err(_) => refused(&"the TLS handshake was not completed in time"),
         }
     };
-    // Who is replaced was not being answered: nothing is lost by dropping the rest.
+    // An evicted connection was idle, so nothing is lost by dropping it.
     tokio::select! {
         biased;
         () = replaced => port.refusals.replaced(address),
@@ -79,12 +80,12 @@ pub(crate) async fn serve<S>(
     }
 }
 
-/// Tells a newcomer that everybody is at work.
+/// Sends 503 to a new connection because all existing ones are busy.
 pub(crate) async fn refuse(stream: TcpStream, _place: OwnedSemaphorePermit) {
     const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let mut socket = Socket::new(stream, None);
     if socket.write_all(FULL).await.is_ok() {
-        // It has been told, or has gone.
+        // A failure means that the client has disconnected, which needs no handling.
         let _ = socket.shutdown().await;
     }
 }
@@ -123,7 +124,7 @@ async fn talk<T, S>(
     let mut connection = pin!(connection);
     let mut is_stopping = false;
     let ended = loop {
-        // Stopping comes first; the connection itself is not dropped by it.
+        // Shutdown has priority. It does not drop the connection, but lets it finish its current request.
         tokio::select! {
             biased;
             _ = stopped.wait_for(|stop| *stop), if !is_stopping => {
@@ -133,7 +134,7 @@ async fn talk<T, S>(
             ended = connection.as_mut() => break ended,
         }
     };
-    // Whoever had nothing to ask, or has gone, is not to blame.
+    // Log only client errors. A connection that merely timed out while idle, or that was closed, is not one.
     if let Err(error) = ended
         && (error.is_parse() || error.is_timeout() && turn.is_asking())
     {
@@ -156,12 +157,12 @@ where
     let (mut head, body) = request.into_parts();
     let received = receive(body, port.limits.body_bytes, &port.memory).await;
     if !turn.begin() {
-        // The connection ends now, and with it this future.
+        // The connection was evicted. It is about to be closed, which drops this future.
         std::future::pending::<()>().await;
     }
     let response = match received {
         Ok(_) if !port.requests.lock().allow(port.opened.elapsed(), &()) => {
-            port.refusals.refused(remote.address, &"there are more requests in a second than are allowed");
+            port.refusals.refused(remote.address, &"the HTTP request rate limit is exceeded");
             (StatusCode::TOO_MANY_REQUESTS, "Too Many Requests").into_response()
         }
         Ok((body, memory)) => {
@@ -179,7 +180,8 @@ where
             if is_reading {
                 served.await
             } else {
-                // A change comes to its end, and is noted, also when its client hangs up. It keeps the seat for so long.
+                // A modifying request runs to completion and is audited even if its client disconnects. It holds the
+                // connection permit until then.
                 tokio::spawn(served).await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
             }
         }
@@ -188,7 +190,7 @@ where
             unread.into_response()
         }
     };
-    // What the connection becomes now has no requests to wait for.
+    // An upgraded connection has no further requests to wait for, so it never becomes idle.
     let is_over = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     response.map(|body| Answer { body, turn: (!is_over).then_some(turn) })
 }

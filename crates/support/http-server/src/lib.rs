@@ -1,10 +1,22 @@
-//! A port that speaks HTTP, in clear or over TLS: strangers cannot use it up, and nobody who behaves notices its limits.
+//! An HTTP and HTTPS server whose limits keep untrusted clients from exhausting it, without affecting well-behaved
+//! ones.
 //!
-//! What lives here: accepting, time limits, sizes of what a request may bring, the order of the end. What it must never know: paths
-//! and what is behind them. Read first: [`serve`], then `connection` (the life of one connection) and `body`. When the port is full,
-//! the connection that has waited longest for its next request goes. Only when all of them are being answered a newcomer is refused,
-//! with 503 and at once: left in the queue of the system, it could not tell a busy server from a dead one.
-//! Tests: `tests` (strangers through real sockets).
+//! The crate accepts connections and enforces timeouts, request sizes and the shutdown order. It must not depend on
+//! routes or their handlers. Read [`serve`] first, then `connection` and `body`. The tests in `tests.rs` play
+//! misbehaving clients over real sockets.
+//!
+//! # Invariants
+//!
+//! - At the connection limit, the connection that has waited longest for its next request is closed.
+//! - A new connection is rejected only if all others are being served. It then gets 503 at once, because in the
+//!   kernel's accept queue it could not tell a busy server from a dead one.
+//! - A client that disconnects neither cuts its administrative change short nor keeps it out of the audit log.
+//!
+//! # Where to change what
+//!
+//! - Timeouts and the size of headers: `connection` and `socket`. Limits on bodies: `body`.
+//! - The audit log line: `audit`. The log lines about rejected clients: `refusals`.
+//! - Which connection is evicted: the `connection-limit` crate.
 
 mod audit;
 mod body;
@@ -38,17 +50,17 @@ use crate::refusals::Refusals;
 
 pub use crate::audit::Change;
 
-/// What requests may bring, and how many connections there may be.
+/// The limits on connections and requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limits {
-    /// Of all listeners together. `None`: no limit.
+    /// The maximum number of connections over all listeners. `None` means no limit.
     pub connections: Option<usize>,
-    /// From one address. `None`: no limit.
+    /// The maximum number of connections from one IP address. `None` means no limit.
     pub connections_by_address: Option<usize>,
-    /// First line and headers of a request.
+    /// The maximum size of a request's first line and headers.
     pub header_bytes: usize,
     pub body_bytes: usize,
-    /// Of all clients together; more get 429. `None`: no limit.
+    /// The rate limit for all clients together; further requests get 429. `None` means no limit.
     pub requests_per_second: Option<f64>,
 }
 
@@ -64,57 +76,59 @@ impl Default for Limits {
     }
 }
 
-/// One address that is listened at.
+/// A listening socket with its TLS settings.
 pub struct Listener {
     pub socket: TcpListener,
-    /// `None`: in clear.
+    /// `None` means plain HTTP.
     pub tls: Option<ServerTls>,
 }
 
-/// Who is at the other end: an extension of each request.
+/// The peer of a connection. It is attached to each request as an extension.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remote {
     pub address: SocketAddr,
-    /// Over TLS.
+    /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// The client's certificate in DER, if a trusted authority vouches for it.
+    /// The client's certificate in DER, if a trusted CA has issued it.
     pub certificate: Option<Arc<[u8]>>,
 }
 
-/// An extension of each request. Changes go on when their client hangs up, unless they watch this.
+/// A request extension that signals when the client disconnects. A modifying request keeps running after that, unless
+/// its handler watches this.
 #[derive(Clone)]
 pub struct Client(watch::Receiver<()>);
 
 impl Client {
+    /// Resolves when the client no longer waits for the response.
     pub async fn hangs_up(mut self) {
-        // Nothing is ever sent.
+        // Nothing is ever sent; the call returns when the sender is dropped.
         let _ = self.0.changed().await;
     }
 }
 
-/// After `accept` failed (too many open files, mostly): time for connections to end.
+/// The delay after `accept` fails, usually because of too many open files. It gives other connections time to close.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Bytes of request bodies that are held at once.
+/// The memory budget in bytes for all request bodies that are held at once.
 const BODIES_BYTES: usize = 32 << 20;
 
-/// Newcomers that are told at the same time that the port is full; others are closed.
+/// The maximum number of rejected connections that are being sent a 503 at the same time. Further ones are just closed.
 const MAX_TOLD: usize = 64;
 
-/// What all connections share.
+/// The state that all connections of a server share.
 struct Port {
     limits: Limits,
     seats: Seats,
-    /// Of all clients together, by the time since `opened`.
+    /// The request rate limit for all clients together. Its clock is the time since `opened`.
     requests: Mutex<Attempts>,
     opened: Instant,
-    /// A permit for each byte of bodies.
+    /// The memory budget for request bodies, with one permit per byte.
     memory: Arc<Semaphore>,
     told: Arc<Semaphore>,
     refusals: Refusals,
 }
 
-/// Answers requests until `stop` resolves; those under way are answered first.
+/// Serves requests until `stop` resolves. Requests in progress are completed before it returns.
 pub async fn serve<S>(listeners: Vec<Listener>, limits: Limits, service: S, stop: impl Future<Output = ()>)
 where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + Unpin + 'static,
@@ -143,7 +157,8 @@ where
     futures_util::future::join(accepting, stopping).await;
 }
 
-/// The same for a plain router. The binary holds its code once, however many rooms call it.
+/// Like [`serve`], for a plain router. It is not generic, so the binary contains its code only once, however many
+/// crates call it.
 pub fn serve_router(
     listeners: Vec<Listener>,
     limits: Limits,
@@ -158,10 +173,10 @@ where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + Unpin + 'static,
     S::Future: Send,
 {
-    // Dropped with this future, they end with it.
+    // Dropping this future aborts the connection tasks.
     let mut connections = JoinSet::new();
     loop {
-        // Stopping comes first. A dropped `accept` loses no connection: it stays in the queue.
+        // Shutdown has priority. Dropping `accept` loses no connection: it stays in the listen queue.
         let accepted = tokio::select! {
             biased;
             _ = stopped.wait_for(|stop| *stop) => break,
@@ -177,7 +192,8 @@ where
                 }
                 Err(full) => {
                     port.refusals.full(address, &full);
-                    // A handshake only for this would be a gift to whoever floods the port.
+                    // TLS connections are just closed: a handshake only to send a 503 would help an attacker who floods
+                    // the port.
                     if listener.tls.is_none()
                         && let Ok(place) = Arc::clone(&port.told).try_acquire_owned()
                     {
@@ -191,7 +207,7 @@ where
             }
         }
     }
-    // Nobody is to wait in its queue for an answer.
+    // Close the listener now, so that no client waits in its queue for a response that never comes.
     drop(listener);
     while connections.join_next().await.is_some() {}
 }

@@ -1,4 +1,4 @@
-//! What the log says of strangers.
+//! Rate-limited log lines about rejected requests and connections.
 
 use std::fmt::Display;
 use std::io;
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// Whoever floods the port must not flood the log as well: between two lines of a kind is so much time.
+/// The minimum interval between two log lines of the same kind, so that a flood on the port cannot flood the log.
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -20,7 +20,7 @@ pub(crate) struct Refusals {
     failures: Pace,
 }
 
-/// Lets one line through now and then, and counts the others.
+/// Lets one log line through per interval and counts the suppressed ones.
 #[derive(Default)]
 struct Pace(Mutex<Kept>);
 
@@ -31,17 +31,18 @@ struct Kept {
 }
 
 impl Refusals {
-    /// A connection or a request was not served for its own fault. The peer is not told more than a status.
+    /// Logs a connection or request that was rejected through the client's fault. The client gets no more than a status
+    /// code.
     pub(crate) fn refused(&self, remote: SocketAddr, reason: &dyn Display) {
         if let Some(left_out) = self.strangers.pass() {
-            info!(%remote, %reason, left_out, "refused over HTTP");
+            info!(%remote, %reason, left_out, "rejected an HTTP connection or request");
         }
     }
 
-    /// Its seat has gone to a newcomer.
+    /// Logs that an idle connection was evicted in favor of a new one.
     pub(crate) fn replaced(&self, remote: SocketAddr) {
         if let Some(left_out) = self.full.pass() {
-            warn!(%remote, left_out, "closed the HTTP connection that waited longest, to make room for another");
+            warn!(%remote, left_out, "HTTP connection limit reached; closed the connection that was idle longest");
         }
     }
 
@@ -59,7 +60,7 @@ impl Refusals {
 }
 
 impl Pace {
-    /// How many lines were left out before this one. `None`: this one is, too.
+    /// Returns the number of lines suppressed since the last one, or `None` if this line is suppressed too.
     fn pass(&self) -> Option<u64> {
         let now = Instant::now();
         let mut kept = self.0.lock();

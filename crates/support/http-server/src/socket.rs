@@ -1,4 +1,5 @@
-//! The socket below a connection: notices when an answer is out, and when nobody takes it.
+//! The socket wrapper below an HTTP connection. It detects when a response has been sent completely, and when the
+//! client stops reading.
 
 use std::io;
 use std::pin::Pin;
@@ -15,18 +16,18 @@ use hyper::body::{Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-/// How long a peer may take none of its answer.
+/// How long a client may read nothing of its response before the connection fails.
 const TAKING_TIME: Duration = Duration::from_secs(30);
 
-/// How long a peer may take to read the last answer and to hang up.
+/// How long a client may take to read the last response and close the connection.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// Whose turn it is on a connection.
+/// The progress of the current request on a connection, shared by the socket and the request handler.
 pub(crate) struct Turn {
     seat: Seat,
-    /// Some of a request has come.
+    /// Whether part of a request has been received.
     is_asking: AtomicBool,
-    /// The whole answer is on its way to the socket.
+    /// Whether the whole response has been produced and only has to be flushed.
     is_said: AtomicBool,
 }
 
@@ -39,17 +40,18 @@ impl Turn {
         self.is_asking.load(SeqCst)
     }
 
-    /// The request is there whole. `false`: it must not be served, because the connection's seat has gone to another.
+    /// Marks the request as completely received. Returns `false` if the connection was evicted, in which case the
+    /// request must not be served.
     pub(crate) fn begin(&self) -> bool {
         self.is_asking.store(false, SeqCst);
         self.seat.begin()
     }
 }
 
-/// The body of an answer. When it is dropped, nothing of it is left but what waits for the socket.
+/// The body of a response. When it is dropped, all that remains of the response is in the write buffer.
 pub(crate) struct Answer {
     pub(crate) body: Body,
-    /// `None`: the connection never waits again.
+    /// `None` if the connection was upgraded and never becomes idle again.
     pub(crate) turn: Option<Arc<Turn>>,
 }
 
@@ -78,14 +80,14 @@ impl Drop for Answer {
     }
 }
 
-/// Seen from above it is the stream that it holds.
+/// Wraps a stream with a write timeout, a lingering close and the tracking of [`RequestState`].
 pub(crate) struct Socket<T> {
     stream: T,
-    /// `None`: nothing is asked on it.
+    /// `None` if no requests are served on this socket.
     turn: Option<Arc<Turn>>,
-    /// Since the stream takes nothing more.
+    /// The write timeout, which runs while the stream accepts no more data.
     patience: Option<Pin<Box<Sleep>>>,
-    /// Since our side is closed.
+    /// The linger timeout, which runs once this side is closed.
     farewell: Option<Pin<Box<Sleep>>>,
 }
 
@@ -94,7 +96,7 @@ impl<T> Socket<T> {
         Self { stream, turn, patience: None, farewell: None }
     }
 
-    /// Passes on what the stream said, unless it has said for too long that it cannot take anything.
+    /// Passes on the result of a write, or fails with a timeout if the stream has not been writable for too long.
     fn patiently<R>(&mut self, taken: Poll<io::Result<R>>, cx: &mut Context<'_>) -> Poll<io::Result<R>> {
         if taken.is_ready() {
             self.patience = None;
@@ -137,21 +139,21 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Socket<T> {
         self.stream.is_write_vectored()
     }
 
-    /// Asked for when everything was written that was said so far.
+    /// hyper calls this after it has written everything that was produced so far.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         if matches!(flushed, Poll::Ready(Ok(())))
             && let Some(turn) = &self.turn
             && turn.is_said.swap(false, SeqCst)
         {
-            // From here on the connection may be closed without a loss.
+            // From here on, the connection can be evicted without losing anything.
             turn.seat.rest();
         }
         self.patiently(flushed, cx)
     }
 
-    /// Closes our side, and waits a little for the peer to close his: if something that he has sent were unread at the end, the system
-    /// would throw away what we have just written.
+    /// Closes this side and briefly waits for the peer to close its side. If received data were left unread, the kernel
+    /// would reset the connection and discard the response that was just written.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Self { stream, farewell, .. } = &mut *self;
         if farewell.is_none() {

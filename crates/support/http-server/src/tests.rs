@@ -1,4 +1,4 @@
-//! Strangers at a real port.
+//! Tests of the server's limits with misbehaving clients on a real port.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
-/// A port that serves, and whoever can end it.
+/// A running server with the means to stop it.
 struct Stage {
     address: SocketAddr,
     held: Held,
@@ -29,7 +29,8 @@ struct Stage {
     serving: JoinHandle<()>,
 }
 
-/// Requests for `/held`: a permit for each that has come, and one for each that is to be answered.
+/// Controls requests for `/held`: `arrived` gets a permit for each request, and each permit in `release` lets one
+/// complete.
 #[derive(Clone)]
 struct Held {
     come: Arc<Semaphore>,
@@ -73,7 +74,8 @@ impl Stage {
         TcpStream::connect(self.address).await.unwrap()
     }
 
-    /// Status line and body of the answer to what is sent, as the last thing on its connection.
+    /// Sends `request` on a new connection and returns the status line and body of the response, after which the
+    /// connection must close.
     async fn ask(&self, request: &str) -> String {
         let mut stream = self.connect().await;
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -81,7 +83,7 @@ impl Stage {
     }
 }
 
-/// Leaves HTTP, and says again what is said.
+/// Upgrades the connection and echoes everything that it receives.
 async fn echo(request: Request) -> Response {
     tokio::spawn(async move {
         let (mut read, mut write) = tokio::io::split(TokioIo::new(hyper::upgrade::on(request).await.unwrap()));
@@ -96,10 +98,10 @@ fn who(request: &Request) -> String {
     format!("{} {} {:?}", remote.address.ip(), remote.is_encrypted, remote.certificate)
 }
 
-/// Status line and body, read to the end.
+/// Reads to the end of the stream and returns the status line and body.
 async fn rest(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
     let mut answer = Vec::new();
-    // A connection that is cut off has said what it had to say.
+    // If the connection is reset, the bytes read so far are the response.
     let _ = stream.read_to_end(&mut answer).await;
     let answer = String::from_utf8(answer).unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
@@ -110,7 +112,7 @@ fn run(test: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
 }
 
-/// The same with a clock that jumps whenever everybody waits.
+/// Like `run`, with a paused clock that advances whenever all tasks are waiting.
 fn run_fast(test: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap().block_on(test);
 }
@@ -158,7 +160,7 @@ fn what_does_not_come_in_time_is_given_up() {
         for silent in ["", "GET / HT", "GET / HTTP/1.1\r\nhost: x\r\nx: y\r\n"] {
             assert_eq!(stage.ask(silent).await, "closed", "{silent}");
         }
-        // One that comes in drops.
+        // A body that trickles in times out too.
         let mut stream = stage.connect().await;
         stream.write_all(begun.as_bytes()).await.unwrap();
         let mut answer = [0; 12];
@@ -194,7 +196,7 @@ fn an_answer_that_nobody_takes_is_given_up() {
         let mut stream = stage.connect().await;
         stream.write_all(b"GET /large HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
         stream.readable().await.unwrap();
-        // It is being answered, so nobody takes its seat before that is given up.
+        // The connection is busy, so it is not evicted until its response times out.
         assert_eq!(stage.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
@@ -212,7 +214,7 @@ fn whoever_holds_connections_open_keeps_nobody_out() {
             slow.push(stream);
         }
         assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
-        // The newest are still there, the others have gone.
+        // The newest connections are still open; the others were evicted.
         assert_eq!(rest(&mut slow[0]).await, "closed");
         assert_eq!(rest(&mut slow[596]).await, "closed");
         slow[599].write_all(b"y\r\nconnection: close\r\n\r\n").await.unwrap();
@@ -251,7 +253,7 @@ fn requests_under_way_are_answered_before_the_end() {
         held.write_all(b"POST /held HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\nexpect: 100-continue\r\n\r\n")
             .await
             .unwrap();
-        // Asked for, so the request has been read.
+        // The server has sent `100 Continue`, so it has read the request.
         held.readable().await.unwrap();
         held.write_all(b"x").await.unwrap();
         stage.stop.send(()).unwrap();
@@ -283,12 +285,12 @@ fn a_connection_that_leaves_http_keeps_its_seat() {
             assert_eq!(&back, word);
         }
         drop(stream);
-        // Its seat is free as soon as the server has seen that.
+        // The permit is freed as soon as the server notices the close.
         while stage.ask(GET).await != "HTTP/1.1 200 OK fine" {}
     });
 }
 
-/// An authority, and what belongs to one who has a certificate of it.
+/// A CA that issues certificates for the tests.
 struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {

@@ -1,14 +1,14 @@
-//! Java properties files, read as `java.util.Properties` reads them, in whichever encoding an editor has left them.
+//! Parses Java properties files like `java.util.Properties`, in any encoding that common editors save.
 //!
-//! Lives here: lines, escapes and encodings. Must never know: which keys there are. Tests: beside it.
+//! The crate handles lines, escapes and encodings. It must not depend on which keys exist. The tests are in this file.
 
 use std::iter::Peekable;
 use std::str::{Chars, Lines};
 
-/// Characters that stand between a key and its value without being part of either.
+/// The whitespace characters that may separate a key from its value.
 const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
 
-/// Key and value pairs in file order; the number of the first line that means nothing as the error.
+/// Parses a file into key and value pairs, in file order. The error is the number of the first invalid line.
 pub fn parse(bytes: &[u8]) -> Result<Vec<(String, String)>, usize> {
     let text = text(bytes);
     let mut lines = text.lines();
@@ -24,13 +24,14 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<(String, String)>, usize> {
     Ok(pairs)
 }
 
-/// What a file says, with lines that end in `\n`.
+/// Decodes a file into text whose lines end in `\n`.
 pub fn text(bytes: &[u8]) -> String {
     // A carriage return alone ends a line, too.
     decode(bytes).trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// What editors of Windows save begins with a mark of its encoding. Without one it is UTF-8, or the original's ISO 8859-1.
+/// Decodes UTF-16 if there is a byte order mark, as Windows editors write it. Otherwise the text is UTF-8 if it is
+/// valid, or else ISO 8859-1, which Java uses.
 fn decode(bytes: &[u8]) -> String {
     let utf_16 = |unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
@@ -46,12 +47,12 @@ fn decode(bytes: &[u8]) -> String {
     }
 }
 
-/// The line with those that continue it, and how many there were altogether.
+/// Joins a line with its continuation lines. Returns the logical line and the number of physical lines.
 fn logical(first: &str, rest: &mut Lines<'_>) -> (String, usize) {
-    // Files that were joined have the mark of their encoding in the middle, too.
+    // Concatenated files can have a byte order mark in the middle too.
     let mut line = first.trim_start_matches(|char: char| char.is_whitespace() || char == '\u{feff}').to_owned();
     let mut taken = 1;
-    // A comment has no second line. An even number of backslashes at the end is a value's own.
+    // A comment cannot be continued. An even number of trailing backslashes is part of the value.
     let goes_on = |line: &str| line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1;
     while !line.starts_with(['#', '!']) && goes_on(&line) {
         line.pop();
@@ -62,7 +63,7 @@ fn logical(first: &str, rest: &mut Lines<'_>) -> (String, usize) {
     (line, taken)
 }
 
-/// `None`: there is no key, or an escape that is none.
+/// Splits a logical line into key and value. Returns `None` if the key is empty or an escape is invalid.
 fn pair(line: &str) -> Option<(String, String)> {
     let mut chars = line.chars().peekable();
     let key = unescape(&mut chars, |char| BLANKS.contains(&char) || ['=', ':'].contains(&char))?;
@@ -73,7 +74,7 @@ fn pair(line: &str) -> Option<(String, String)> {
     (!key.is_empty()).then(|| (key.to_owned(), value.to_owned()))
 }
 
-/// Takes characters up to one that ends the text and is not escaped.
+/// Reads and unescapes characters up to the first unescaped one for which `is_end` is true.
 fn unescape(chars: &mut Peekable<Chars<'_>>, is_end: impl Fn(char) -> bool) -> Option<String> {
     let mut text = String::new();
     while let Some(char) = chars.next_if(|char| !is_end(*char)) {
@@ -107,7 +108,7 @@ mod tests {
         assert_eq!(parse(bytes), Ok(expected), "{:?}", String::from_utf8_lossy(bytes));
     }
 
-    /// The expected values are what `java.util.Properties` makes of the same lines, without blanks at their ends.
+    /// The expected values are those of `java.util.Properties` for the same lines, with surrounding whitespace trimmed.
     #[test]
     fn lines_of_java() {
         check(b"# comment\n! other\n\na=1\nb = two words \nc=\n", &[("a", "1"), ("b", "two words"), ("c", "")]);

@@ -1,4 +1,4 @@
-//! Attempts that are refused when there are too many.
+//! A rate limit that rejects excess attempts instead of delaying them.
 
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::time::Duration;
@@ -7,25 +7,26 @@ use rustc_hash::FxHashMap;
 
 use crate::rate::Rate;
 
-/// So many are counted apart in a period; attempts of more than these are let through.
+/// The maximum number of distinct clients that are counted in one period. Attempts of further clients are allowed.
 const MAX_COUNTED: usize = 100_000;
 
-/// How often each of many has tried something in the present period, which begins anew for all of them at once.
+/// Counts the attempts of many clients in a fixed window, which restarts for all of them at once.
 #[derive(Debug)]
 pub struct Attempts {
     rate: Option<Rate>,
     ends: Duration,
-    /// By a hash that nobody outside can foresee.
+    /// The number of attempts per client, keyed by a randomly seeded hash that clients cannot predict.
     made: FxHashMap<u64, u64>,
     hasher: RandomState,
 }
 
 impl Attempts {
+    /// Creates a limiter that allows each client `rate` attempts. With `None`, all attempts are allowed.
     pub fn new(rate: Option<Rate>) -> Self {
         Self { rate, ends: Duration::ZERO, made: FxHashMap::default(), hasher: RandomState::new() }
     }
 
-    /// Whether `who` may do it once more.
+    /// Returns whether `who` may make another attempt, and counts it if so.
     pub fn allow(&mut self, now: Duration, who: &impl Hash) -> bool {
         let Some(rate) = self.rate else { return true };
         if now >= self.ends {
@@ -42,7 +43,7 @@ impl Attempts {
         allowed
     }
 
-    /// A new period begins with another rate.
+    /// Changes the rate. If it differs from the current one, a new period starts.
     pub fn set(&mut self, rate: Option<Rate>) {
         if self.rate != rate {
             (self.rate, self.ends) = (rate, Duration::ZERO);
@@ -55,7 +56,8 @@ impl Attempts {
 mod tests {
     use super::*;
 
-    /// Each step is a second, who tries then (`.`: nobody), and whether he may (capital letter).
+    /// Each character of `steps` is one second and names the client that makes an attempt (`.` for none). In
+    /// `expected`, a capital letter means that the attempt is allowed.
     fn check(attempts: &mut Attempts, steps: &str, expected: &str) {
         let mut seen = String::new();
         for (second, who) in steps.chars().enumerate() {

@@ -1,13 +1,18 @@
-//! How fast things may go: so many messages and bytes in a period.
+//! Rate limits in messages and bytes per period.
 //!
-//! Whoever has passed something on charges his limits with it ([`Pace`], [`Limit`]) and is told until when he has to rest.
-//! Nothing is refused, and nobody asks twice: a batch or a message larger than what is left makes debt, and is waited out
-//! exactly. [`Lines`] keep what comes meanwhile. [`Attempts`] is for what is refused instead. [`Tallies`] only count.
+//! A sender charges its limits for what it has sent ([`SenderThrottle`], [`Limit`]) and gets the time until which it is
+//! throttled. Nothing is rejected and nothing has to be retried: a batch or message that is larger than the remaining
+//! allowance creates debt, which is waited out exactly. [`ThrottledQueues`] holds what arrives meanwhile.
+//! [`AttemptLimiter`] is for operations that are rejected instead of delayed. [`TrafficCounters`] only counts.
 //!
-//! Lives here: arithmetic of rates. Must never know: who is limited, by which policy, what time it is. Times are durations
-//! since an origin that everybody who uses the same limit has in common.
+//! The crate contains only the arithmetic. It must not depend on who is limited or by which policy, and it never reads
+//! a clock: times are durations since an origin that all users of a limit share. The tests are in the modules and in
+//! `simulated.rs`, on simulated time.
 //!
-//! Tests are beside the code, on simulated time.
+//! # Where to change what
+//!
+//! - The precision of a limit: `meter`, and `limit` for limits that threads share.
+//! - How long a sender is throttled: `throttle`. What waits meanwhile, and in which order: `queues`.
 
 mod attempts;
 mod limit;

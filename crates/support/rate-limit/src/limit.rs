@@ -1,4 +1,4 @@
-//! A limit in messages and bytes, for few or for many.
+//! A rate limit in messages and bytes that any number of threads can share.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::meter::Meter;
 use crate::rate::Rates;
 
-/// Charged by any number of threads.
+/// A rate limit in messages and bytes. Any number of threads may charge it.
 #[derive(Debug)]
 pub struct Limit {
     messages: Account,
@@ -15,13 +15,16 @@ pub struct Limit {
 }
 
 impl Limit {
-    /// For traffic that few threads share, such as that of one topic.
+    /// Creates a limit for traffic that few threads share, such as that of one topic.
     pub fn new(rates: Rates) -> Self {
         Self::shared(rates, 0)
     }
 
-    /// For traffic of many topics on so many threads. Each takes a portion at a time, so that they do not fight for one number;
-    /// together the portions are some thousandths of a second's worth, and so is what may pass too much.
+    /// Creates a limit for the traffic of many topics on `threads` threads.
+    ///
+    /// Each thread reserves a small allowance at a time, so that the threads do not contend for one atomic. All
+    /// reserves together are worth a few milliseconds of traffic, which is also the most by which the limit can be
+    /// exceeded.
     pub fn shared(rates: Rates, threads: usize) -> Self {
         let account = |rate| Account {
             meter: Meter::new(rate),
@@ -30,25 +33,26 @@ impl Limit {
         Self { messages: account(rates.messages), bytes: account(rates.bytes), waits: AtomicU64::new(0) }
     }
 
-    /// Something has passed, on the thread of that number. Whoever sent it may go on at the time that is returned: at once if
-    /// that is not after `now`.
+    /// Charges traffic that has been sent on thread number `thread`. Returns the time at which the sender may continue,
+    /// which means immediately if it is not after `now`.
     ///
-    /// Several who share a limit are each told a time of their own, so that they take turns and none has to ask again.
+    /// Senders that share a limit each get their own time, so they take turns and none has to ask again.
     pub fn charge(&self, now: Duration, thread: usize, messages: u64, bytes: u64) -> Duration {
         self.messages.charge(now, thread, messages).max(self.bytes.charge(now, thread, bytes))
     }
 
-    /// When all debt is paid: nobody has to rest longer, whatever he was told before the rate has changed.
+    /// Returns the time at which all debt is paid. No sender has to wait longer, even if it got a later time before the
+    /// rate changed.
     pub fn paid_at(&self) -> Duration {
         self.messages.meter.paid_at().max(self.bytes.meter.paid_at())
     }
 
-    /// Messages and bytes that may pass until `later` without making debt that lasts longer.
+    /// Returns the messages and bytes that can be sent without creating debt that lasts beyond `later`.
     pub(crate) fn room(&self, now: Duration, later: Duration) -> (u64, u64) {
         (self.messages.meter.room(now, later), self.bytes.meter.room(now, later))
     }
 
-    /// How often somebody under this limit had to wait.
+    /// Returns how often a sender under this limit had to wait.
     pub fn waits(&self) -> u64 {
         self.waits.load(Relaxed)
     }
@@ -57,26 +61,26 @@ impl Limit {
         self.waits.fetch_add(1, Relaxed);
     }
 
-    /// Goes on with other rates. What is left, or owed, stays the same in messages and bytes, so that a debt is over sooner at a
-    /// higher rate. To be called by one at a time.
+    /// Changes the rates. The remaining allowance or debt stays the same in messages and bytes, so a debt is paid
+    /// sooner at a higher rate. Calls must not be concurrent.
     pub fn set(&self, now: Duration, rates: Rates) {
         self.messages.meter.set(now, rates.messages);
         self.bytes.meter.set(now, rates.bytes);
     }
 }
 
-/// All portions together.
+/// The total size of the reserves of all threads, in nanoseconds of traffic.
 const PORTIONS_NS: i64 = 8_000_000;
 
 #[derive(Debug)]
 struct Account {
     meter: Meter,
-    /// Empty: everything is charged by itself.
+    /// One reserve per thread. If empty, every charge goes directly to the meter.
     portions: Box<[Portion]>,
 }
 
-/// What a thread has taken and not used, in nanoseconds: after a change of the rate it is still as small. On a cache line of
-/// its own.
+/// The allowance that a thread has reserved but not used. It is kept in nanoseconds, so it stays equally small when the
+/// rate changes. Each is on its own cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Portion(AtomicI64);
@@ -96,7 +100,7 @@ impl Account {
             return Duration::ZERO;
         }
         let portion_ns = PORTIONS_NS / self.portions.len() as i64;
-        // What is as large as a portion is charged by itself, or portions would pile up.
+        // A cost as large as a reserve is charged without refilling the reserve; otherwise reserves would pile up.
         let spare_ns = if cost_ns < portion_ns { portion_ns } else { 0 };
         let (paid_at, with_spare) = self.meter.charge(now, cost_ns, spare_ns);
         if with_spare {

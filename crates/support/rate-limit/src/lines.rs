@@ -1,4 +1,4 @@
-//! What senders under limits have to say while they rest.
+//! Queues that hold the items of rate-limited senders while they are throttled.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -10,9 +10,9 @@ use rustc_hash::FxHashMap;
 use crate::limit::Limit;
 use crate::pace::Pace;
 
-/// A line for each sender that is under limits: what it sends stays in order, and holds nobody else up.
+/// One queue for each sender that has rate limits. A sender's items stay in order and do not delay other senders.
 ///
-/// Invariant: a line with something in it has exactly one valid entry in `due`.
+/// Invariant: a non-empty queue has exactly one valid entry in `due`.
 #[derive(Debug)]
 pub struct Lines<T> {
     thread: usize,
@@ -20,9 +20,9 @@ pub struct Lines<T> {
     due: BinaryHeap<Reverse<(Duration, u64)>>,
     held: usize,
     held_bytes: usize,
-    /// Of all senders, the last to go on.
+    /// The latest time until which any sender is throttled.
     last_rest: Duration,
-    /// That one has left, or rests less long by now.
+    /// Whether `latest_resume` may be too late, because that sender has left or its wait was shortened.
     is_last_rest_stale: bool,
 }
 
@@ -30,7 +30,7 @@ pub struct Lines<T> {
 struct Line<T> {
     pace: Pace,
     held: VecDeque<Held<T>>,
-    /// Of its valid entry.
+    /// The time of this queue's valid entry in the `due` heap.
     due: Option<Duration>,
 }
 
@@ -42,7 +42,7 @@ struct Held<T> {
 }
 
 impl<T> Lines<T> {
-    /// `thread`: as in [`Limit::charge`].
+    /// Creates empty queues. `thread` is the thread number for [`Limit::charge`].
     pub fn new(thread: usize) -> Self {
         Self {
             thread,
@@ -55,31 +55,32 @@ impl<T> Lines<T> {
         }
     }
 
-    /// Nobody is under limits.
+    /// Returns whether no sender has rate limits.
     pub fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }
 
-    /// How much is held.
+    /// Returns the number of queued items.
     pub fn held(&self) -> usize {
         self.held
     }
 
+    /// Returns the total size of the queued items in bytes.
     pub fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
-    /// Whether something of this sender is held.
+    /// Returns whether any item of this sender is queued.
     pub fn holds(&self, sender: u64) -> bool {
         self.lines.get(&sender).is_some_and(|line| !line.held.is_empty())
     }
 
-    /// Until when any of the senders rests; `None`: none does.
+    /// Returns the latest time until which any sender is throttled, or `None` if none is.
     pub fn rests_until(&self, now: Duration) -> Option<Duration> {
         Some(self.last_rest).filter(|until| *until > now)
     }
 
-    /// Puts a sender under these limits instead of those before, or tells it that theirs have changed.
+    /// Replaces a sender's limits. It must also be called when the rates of its current limits have changed.
     pub fn set_limits(&mut self, sender: u64, limits: Arc<[Arc<Limit>]>) {
         let is_free = limits.is_empty();
         let rest =
@@ -98,7 +99,7 @@ impl<T> Lines<T> {
         }
         let after = rest(&self.lines);
         self.is_last_rest_stale |= after < before && before == self.last_rest;
-        // All senders may be told one after the other, so the others are not looked at each time.
+        // This may be called for all senders in turn, so it avoids scanning the other senders each time.
         self.last_rest = self.last_rest.max(after);
         let rests = || self.lines.values().map(|line| line.pace.until());
         if std::mem::take(&mut self.is_last_rest_stale) && !rests().any(|until| until == self.last_rest) {
@@ -106,7 +107,8 @@ impl<T> Lines<T> {
         }
     }
 
-    /// Whether the sender may pass this on now, which is charged then. If not, it is to be given to [`Self::hold`].
+    /// Returns whether the sender may send an item now, and charges the item if so. Otherwise the caller must pass it
+    /// to [`Self::hold`].
     pub fn passes(&mut self, now: Duration, sender: u64, messages: u64, bytes: usize) -> bool {
         let Some(line) = self.lines.get_mut(&sender) else { return true };
         let passes = line.held.is_empty() && line.pace.rests_until(now).is_none();
@@ -117,9 +119,9 @@ impl<T> Lines<T> {
         passes
     }
 
-    /// Keeps what did not pass until [`Self::next`] brings it.
+    /// Queues an item that could not be sent, until [`Self::next`] returns it.
     pub fn hold(&mut self, sender: u64, item: T, messages: u64, bytes: usize) {
-        let line = self.lines.get_mut(&sender).expect("only what is under limits does not pass");
+        let line = self.lines.get_mut(&sender).expect("only senders with rate limits are throttled");
         line.held.push_back(Held { item, messages, bytes });
         (self.held, self.held_bytes) = (self.held + 1, self.held_bytes + bytes);
         if line.due.is_none() {
@@ -128,12 +130,12 @@ impl<T> Lines<T> {
         }
     }
 
-    /// When [`Self::next`] has something again; `None`: nothing is held.
+    /// Returns the time at which [`Self::next`] can return an item, or `None` if nothing is queued.
     pub fn due(&self) -> Option<Duration> {
         self.due.peek().map(|Reverse((due, _))| *due)
     }
 
-    /// The next that may pass now, and whose it is.
+    /// Returns the next item that may be sent now, with its sender, and charges it.
     pub fn next(&mut self, now: Duration) -> Option<(u64, T)> {
         while let Some(Reverse((due, sender))) = self.due.peek().copied().filter(|Reverse((due, _))| *due <= now) {
             let Some(line) = self.lines.get_mut(&sender).filter(|line| line.due == Some(due)) else {
@@ -145,7 +147,7 @@ impl<T> Lines<T> {
                 line.schedule(sender, &mut self.due);
                 continue;
             }
-            let Held { item, messages, bytes } = line.held.pop_front().expect("only lines with something are due");
+            let Held { item, messages, bytes } = line.held.pop_front().expect("only non-empty queues are due");
             line.pace.charge(now, self.thread, messages, bytes as u64);
             self.last_rest = self.last_rest.max(line.pace.until());
             (self.held, self.held_bytes) = (self.held - 1, self.held_bytes - bytes);
@@ -161,7 +163,8 @@ impl<T> Lines<T> {
         None
     }
 
-    /// The sender leaves. What is in its line is returned, and charged as if it had passed: others wait for it then.
+    /// Removes a sender and returns its queued items. They are charged as if they had been sent, so other senders under
+    /// the same limits wait for them.
     pub fn leave(&mut self, now: Duration, sender: u64) -> Vec<T> {
         let Some(mut line) = self.remove(sender) else { return Vec::new() };
         let pass = |Held { item, messages, bytes }| {
@@ -171,7 +174,7 @@ impl<T> Lines<T> {
         line.held.into_iter().map(pass).collect()
     }
 
-    /// The sender is gone, and what is in its line with it. Answers how many, and how many bytes, that were.
+    /// Removes a sender and drops its queued items. Returns their number and total bytes.
     pub fn forget(&mut self, sender: u64) -> (usize, usize) {
         let held = self.remove(sender).map(|line| line.held).unwrap_or_default();
         (held.len(), held.iter().map(|held| held.bytes).sum())
@@ -187,7 +190,7 @@ impl<T> Lines<T> {
 }
 
 impl<T> Line<T> {
-    /// A second entry makes the first one void.
+    /// Schedules this queue for the end of its throttling. A new heap entry invalidates the previous one.
     fn schedule(&mut self, sender: u64, due: &mut BinaryHeap<Reverse<(Duration, u64)>>) {
         let until = self.pace.until();
         if self.due != Some(until) {
@@ -238,7 +241,7 @@ mod tests {
                 passed += &format!("{sender}{message}");
             }
         }
-        // What is left of a second is not enough for a message, but it may make debt.
+        // A message may be sent even if the remaining allowance does not cover it; it creates debt.
         assert_eq!(passed, "1a1b2a2b2c3a3b");
         assert_eq!((lines.held(), lines.held_bytes(), lines.due()), (4, 40, Some(now + Duration::from_millis(500))));
         assert_eq!((lines.rests_until(now), lines.holds(2), lines.holds(3)), (Some(seconds(1)), true, false));
@@ -302,7 +305,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever limits come and go: each sender's messages pass in order, and all of them.
+        /// However the limits change, all messages of each sender are released, in order.
         #[test]
         fn nothing_is_lost_or_reordered(steps in prop::collection::vec((0_u64..4, 0_u8..8, 0_i64..50), 1..300)) {
             let mut lines = Lines::new(0);

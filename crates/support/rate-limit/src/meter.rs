@@ -1,27 +1,31 @@
-//! One limit of one thing, kept as a time: when everything that was charged is paid for.
+//! The rate limit for one quantity, stored as the time at which everything charged so far is paid for.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use crate::rate::Rate;
 
-/// Nobody rests longer than this for what was charged: a batch that lies about its size does not close a topic for ever.
+/// The maximum debt, one hour, so that a batch that lies about its size cannot block a topic forever.
 pub(crate) const MAX_DEBT_NS: i64 = 3_600_000_000_000;
 
-/// Invariant: `paid_ns` never lies more than `burst_ns` behind the time of a charge, and never more than [`MAX_DEBT_NS`] ahead.
+/// A lock-free rate limiter for one quantity, messages or bytes.
 ///
-/// Charges of any threads add up exactly. Nothing else is read together, so that no order between the fields matters: a charge
-/// during a change of the rate is priced by the old or by the new one.
+/// Invariant: `paid_ns` is never more than `burst_ns` before the time of a charge, and never more than [`MAX_DEBT_NS`]
+/// after it.
+///
+/// Concurrent charges add up exactly. The fields need not be consistent with each other, so their memory order does not
+/// matter: a charge during a rate change is priced at either the old or the new rate.
 #[derive(Debug)]
 pub(crate) struct Meter {
     paid_ns: AtomicI64,
-    /// Of one message or byte in nanoseconds, as the bits of an `f64`: exact for rates above one a nanosecond, too. 0: no limit.
+    /// The cost of one message or byte in nanoseconds, stored as the bits of an `f64` so that it stays exact for rates
+    /// above one per nanosecond. 0 means no limit.
     price: AtomicU64,
     burst_ns: AtomicI64,
 }
 
 impl Meter {
-    /// Full: the first burst may come at once.
+    /// Creates a meter with a full allowance, so the first burst passes immediately.
     pub(crate) fn new(rate: Option<Rate>) -> Self {
         Self {
             paid_ns: AtomicI64::new(i64::MIN),
@@ -30,13 +34,13 @@ impl Meter {
         }
     }
 
-    /// What `amount` costs at the present rate; 0 without a limit.
+    /// Returns the cost of `amount` at the current rate, or 0 if there is no limit.
     pub(crate) fn cost_ns(&self, amount: u64) -> i64 {
         ((amount as f64 * f64::from_bits(self.price.load(Relaxed))).round() as i64).min(MAX_DEBT_NS)
     }
 
-    /// Charges the cost, and with it `spare_ns` if that makes no debt. Answers when everything is paid for, and whether the
-    /// spare part was there.
+    /// Charges `cost_ns`, and also `spare_ns` if that creates no debt. Returns the time at which everything is paid
+    /// for, and whether `spare_ns` was charged.
     pub(crate) fn charge(&self, now: Duration, cost_ns: i64, spare_ns: i64) -> (Duration, bool) {
         let now_ns = ns(now);
         let (earliest, latest) = (now_ns - self.burst_ns.load(Relaxed), now_ns + MAX_DEBT_NS);
@@ -52,22 +56,22 @@ impl Meter {
         }
     }
 
-    /// How much may be charged until `later`, so that everything is paid for then.
+    /// Returns the amount that can be charged so that everything is paid for by `later`.
     pub(crate) fn room(&self, now: Duration, later: Duration) -> u64 {
         let price = f64::from_bits(self.price.load(Relaxed));
         let paid_ns = self.paid_ns.load(Relaxed).max(ns(now) - self.burst_ns.load(Relaxed));
         if price > 0.0 { ((ns(later) - paid_ns) as f64 / price) as u64 } else { u64::MAX }
     }
 
-    /// When everything charged so far is paid for.
+    /// Returns the time at which everything charged so far is paid for.
     pub(crate) fn paid_at(&self) -> Duration {
         time(self.paid_ns.load(Relaxed))
     }
 
-    /// Goes on at another rate. What is left, or owed, stays the same number of messages or bytes, so that a debt is over sooner
-    /// at a higher rate. A limit where none was begins full.
+    /// Changes the rate. The remaining allowance or debt stays the same number of messages or bytes, so a debt is paid
+    /// sooner at a higher rate. A newly introduced limit starts with a full allowance.
     ///
-    /// To be called by one at a time.
+    /// Calls must not be concurrent.
     pub(crate) fn set(&self, now: Duration, rate: Option<Rate>) {
         let new = price(rate);
         let old = f64::from_bits(self.price.swap(new.to_bits(), Relaxed));
@@ -94,12 +98,13 @@ fn burst_ns(rate: Option<Rate>) -> i64 {
     rate.map_or(0, |rate| ns(rate.period()))
 }
 
-/// The clock's origin is near: 146 years of it fit twice.
+/// Converts a time to nanoseconds, capped at about 146 years so that the sum of two cannot overflow. The clock's origin
+/// is recent enough for that.
 fn ns(time: Duration) -> i64 {
     i64::try_from(time.as_nanos()).unwrap_or(i64::MAX).min(i64::MAX / 2)
 }
 
-/// What lies before the origin was paid for at the origin.
+/// Converts nanoseconds to a time. Times before the origin become the origin.
 fn time(ns: i64) -> Duration {
     Duration::from_nanos(u64::try_from(ns).unwrap_or(0))
 }

@@ -1,9 +1,9 @@
-//! What operators decide.
+//! The configured rates.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-/// So many in each period, and as many at once after a pause.
+/// An amount per period. After a pause, the whole amount may be used in one burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rate {
     amount: NonZeroU64,
@@ -11,25 +11,28 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// As policies and configuration have it: without a positive amount there is no limit, and a period lasts at least a second.
+    /// Creates a rate from the values in policies and configuration. Returns `None`, meaning no limit, unless `amount`
+    /// is positive. The period is at least one second.
     pub fn new(amount: i64, period_seconds: i64) -> Option<Self> {
         let amount = NonZeroU64::new(u64::try_from(amount).ok()?)?;
         let period = Duration::from_secs(period_seconds.clamp(1, MAX_PERIOD_SECONDS).unsigned_abs());
         Some(Self { amount, period })
     }
 
+    /// Creates a rate with a period of one second. Returns `None`, meaning no limit, unless `amount` is positive.
     pub fn per_second(amount: i64) -> Option<Self> {
         Self::new(amount, 1)
     }
 
-    /// The whole ones of a second, at least one, in the time that they take.
+    /// Creates a rate from a fractional number per second. The amount is rounded down to a whole number of at least 1,
+    /// and the period is adjusted to match.
     pub fn fractional(per_second: f64) -> Self {
         let amount = NonZeroU64::new(per_second as u64).unwrap_or(NonZeroU64::MIN);
         let seconds = (amount.get() as f64 / per_second.abs()).min(MAX_PERIOD_SECONDS as f64);
         Self { amount, period: Duration::from_secs_f64(seconds) }
     }
 
-    /// The same with so many more a second.
+    /// Returns this rate increased by `per_second`.
     #[must_use]
     pub fn plus(self, per_second: f64) -> Self {
         let more = (per_second.max(0.0) * self.period.as_secs_f64()).round() as u64;
@@ -45,10 +48,10 @@ impl Rate {
     }
 }
 
-/// A month: nobody means more, and sums of periods stay far from the end of time.
+/// The maximum period, one month. No real limit needs more, and sums of periods cannot overflow.
 const MAX_PERIOD_SECONDS: i64 = 31 * 24 * 3600;
 
-/// Limits of one kind of traffic; `None`: none.
+/// The message and byte rates for one kind of traffic. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rates {
     pub messages: Option<Rate>,
@@ -56,6 +59,7 @@ pub struct Rates {
 }
 
 impl Rates {
+    /// No limit on messages or bytes.
     pub const NONE: Self = Self { messages: None, bytes: None };
 
     pub fn is_limited(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Greedy senders on simulated time.
+//! Tests of the rate limits with greedy senders on simulated time.
 
 use std::collections::BinaryHeap;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ fn rates(messages: i64, bytes: i64) -> Rates {
     Rates { messages: Rate::per_second(messages), bytes: Rate::per_second(bytes) }
 }
 
-/// Each row: when what is charged, in ms, messages and bytes, and until when whoever did it rests, in ms (0: not at all).
+/// Each row is a charge: its time in ms, its messages and bytes, and the expected end of throttling in ms (0 if the
+/// sender is not throttled).
 fn check(limit: &Limit, rows: &[(u64, u64, u64, u64)]) {
     for &(at, messages, bytes, until) in rows {
         let told = limit.charge(ms(at), 0, messages, bytes);
@@ -28,7 +29,7 @@ fn check(limit: &Limit, rows: &[(u64, u64, u64, u64)]) {
 
 #[test]
 fn debt_is_waited_out_exactly() {
-    // Ten messages a second: the eleventh makes debt.
+    // At ten messages per second, the eleventh creates debt.
     check(
         &Limit::new(rates(10, -1)),
         &[
@@ -36,15 +37,15 @@ fn debt_is_waited_out_exactly() {
             (5000, 1, 0, 0),
             (5000, 1, 0, 5100),
             (5000, 1, 0, 5200),
-            // Who comes late finds what he has waited for.
+            // A sender that resumes late keeps the allowance that accrued meanwhile.
             (5350, 1, 0, 0),
             (5350, 1, 0, 5400),
-            // After a pause, however long, a second's worth.
+            // After a pause of any length, the burst is one second's worth.
             (60_000, 10, 0, 0),
             (60_000, 1, 0, 60_100),
         ],
     );
-    // A message of five seconds' worth passes whole, and the next waits for it; so does one that is allowed by the other limit.
+    // A message worth five seconds passes whole, and the next one waits for it, even if the other limit would allow it.
     check(
         &Limit::new(rates(100, 1000)),
         &[(0, 1, 5000, 4000), (4000, 1, 1000, 5000), (4000, 200, 1, 5010), (5010, 100, 1, 6010), (9000, 1, 1, 0)],
@@ -65,7 +66,8 @@ fn nobody_is_shut_out_for_ever() {
 
 #[test]
 fn another_rate_keeps_what_is_left_and_what_is_owed() {
-    // (before, charged at 10 s, after, then charged one message at 10 s, told to rest until)
+    // Columns: the old rate, the messages charged at 10 s, the new rate, and the end of throttling after one more
+    // message at 10 s.
     for (before, charged, after, until) in [
         (10, 30, 100, 10_210),
         (100, 300, 10, 30_100),
@@ -95,8 +97,8 @@ fn a_raised_limit_lets_go_those_who_rest() {
     assert_eq!(limit.paid_at(), Duration::ZERO);
 }
 
-/// Lets `senders` send messages with these sizes, in turn, as soon as they may, for so long. Each wakes up to 2 ms late. Returns
-/// messages and bytes.
+/// Lets `senders` send messages of the given sizes in turn, as soon as they may, during `time`. Each wakes up to 2 ms
+/// late. Returns the messages and bytes sent.
 fn play(limit: Limit, senders: usize, sizes: &[(u64, u64)], time: Range<Duration>) -> (u64, u64) {
     let limits: Arc<[_]> = [Arc::new(limit)].into();
     let mut paces = vec![Pace::new(limits); senders];
@@ -106,7 +108,7 @@ fn play(limit: Limit, senders: usize, sizes: &[(u64, u64)], time: Range<Duration
         let Some(Reverse((now, sender))) = due.pop().filter(|Reverse((now, _))| *now < time.end) else { break };
         paces[sender].charge(now, sender, *messages, *size);
         let late = Duration::from_micros(count as u64 * 7919 % 2000);
-        // Nobody sends faster than one message in 10 µs.
+        // No sender sends more than one message per 10 µs.
         let next = paces[sender].rests_until(now).map_or(now + Duration::from_micros(10), |until| until + late);
         due.push(Reverse((next, sender)));
         sent += messages;
@@ -115,8 +117,8 @@ fn play(limit: Limit, senders: usize, sizes: &[(u64, u64)], time: Range<Duration
     (sent, bytes)
 }
 
-/// What passes in `seconds`, beyond the first burst, against the tighter of two limits: within a hundredth, and the last message
-/// of each sender.
+/// Checks that the traffic in `seconds`, beyond the first burst, matches the tighter of the two limits. The tolerance
+/// is 1% plus the last message of each sender.
 fn judge(passed: (u64, u64), limits: (i64, i64), largest: (u64, u64), senders: u64, seconds: u64) {
     let share = |passed: u64, limit: i64, largest: u64| {
         let allowed = limit as f64 * (seconds + 1) as f64;
@@ -155,7 +157,7 @@ fn after_any_pause_a_burst_is_a_second_s_worth() {
     for pause in [0, 1, 10, 3600] {
         let start = Duration::from_secs(pause * 1000);
         let at_once = (0..10_000).take_while(|thread| limit.charge(start, *thread, 1, 0) <= start).count();
-        // The portions of all threads may come on top.
+        // The reserves of all threads may add to the burst.
         assert!((990..=1010).contains(&at_once), "{at_once} after {pause} s");
     }
 }
@@ -171,14 +173,14 @@ fn a_pace_is_that_of_its_slowest_limit() {
     assert_eq!((pace.room(now), pace.room(ms(5995))), ((0, u64::MAX), (0, u64::MAX)));
     assert_eq!(pace.room(ms(6200)), (2, u64::MAX));
     assert_eq!((pace.rests_until(now), pace.rests_until(ms(6000))), (Some(ms(6000)), None));
-    // What is shorter than a timer can be is saved up.
+    // Waits that are too short for a timer accumulate.
     pace.set_limits([fast.clone()].into());
     assert_eq!(pace.rests_until(now), None);
     pace.charge(now, 0, 983, 1);
     assert_eq!(pace.rests_until(now), None);
     pace.charge(now, 0, 10, 1);
     assert_eq!(pace.rests_until(now), Some(ms(5013)));
-    // A change of the rate shortens a rest, and never makes it longer.
+    // A rate change can shorten a wait, but never lengthens it.
     fast.set(now, rates(100, -1));
     pace.set_limits([fast.clone()].into());
     assert_eq!(pace.rests_until(now), Some(ms(5013)));
@@ -193,7 +195,8 @@ fn a_pace_is_that_of_its_slowest_limit() {
 fn threads_share_one_limit() {
     let limit = Limit::shared(rates(1_000_000, -1), 4);
     let now = ms(1000);
-    // Each has one message charged until he is told to rest: together a second's worth, whoever was how fast.
+    // Each thread charges single messages until it is throttled. Together they send one second's worth, however fast
+    // each one runs.
     let passed: u64 = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..4)
             .map(|thread| {

@@ -1,4 +1,4 @@
-//! What passes through each of some connections, for those who look. Nothing has to tick.
+//! Per-connection traffic counters for statistics. Their windows advance on access, so no timer is needed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Windows begin at the multiples of it. The original's.
+/// The length of a counting window, the same as in Pulsar. Windows start at its multiples.
 pub const TALLY_WINDOW: Duration = Duration::from_secs(60);
 
-/// All that exist now, the oldest first. Each has `N` counts, and a `T` that says whose they are.
+/// The registry of all live counters, oldest first. Each has `N` counts and a `T` that identifies its owner.
 pub struct Tallies<T, const N: usize>(Arc<Listed<T, N>>);
 
-/// It is listed until it is dropped.
+/// The counter of one connection. It stays in the registry until it is dropped.
 pub struct Tally<T, const N: usize> {
     all: Arc<Listed<T, N>>,
     number: u64,
@@ -21,13 +21,14 @@ pub struct Tally<T, const N: usize> {
 
 type Listed<T, const N: usize> = Mutex<BTreeMap<u64, (T, Arc<Mutex<Counts<N>>>)>>;
 
+/// The `N` counts of one counter, in total and per window.
 #[derive(Clone, Copy, Debug)]
 pub struct Counts<const N: usize> {
     pub total: [u64; N],
-    /// In the last whole window.
+    /// The counts in the last complete window.
     pub recent: [u64; N],
     present: [u64; N],
-    /// The number of the present window.
+    /// The index of the current window.
     window: u64,
 }
 
@@ -38,6 +39,7 @@ impl<T, const N: usize> Default for Tallies<T, N> {
 }
 
 impl<T: Clone, const N: usize> Tallies<T, N> {
+    /// Registers a new counter for `owner`.
     pub fn begin(&self, whose: T) -> Tally<T, N> {
         let counts = Arc::new(Mutex::new(Counts { total: [0; N], recent: [0; N], present: [0; N], window: 0 }));
         let mut all = self.0.lock();
@@ -46,12 +48,14 @@ impl<T: Clone, const N: usize> Tallies<T, N> {
         Tally { all: self.0.clone(), number, counts }
     }
 
+    /// Returns the owner and the counts at `now` of every live counter, oldest first.
     pub fn read(&self, now: Duration) -> Vec<(T, Counts<N>)> {
         self.0.lock().values().map(|(whose, counts)| (whose.clone(), *counts.lock().at(now))).collect()
     }
 }
 
 impl<T, const N: usize> Tally<T, N> {
+    /// Adds `amounts` to the totals and to the window that contains `now`.
     pub fn add(&self, now: Duration, amounts: [u64; N]) {
         let mut counts = self.counts.lock();
         let counts = counts.at(now);

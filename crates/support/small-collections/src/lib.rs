@@ -1,7 +1,8 @@
-//! Containers for what there are a hundred thousand of, each of which mostly holds nothing, or one thing.
+//! Compact containers for objects that exist by the hundred thousand, such as topics, and whose collections mostly hold
+//! zero or one element.
 //!
-//! Lives here: [`OnDemand`], which takes one word until it is needed, and [`FewMap`], which has its first entry within itself. Must never
-//! know: what they hold. Tests: beside them.
+//! [`OnDemand`] takes one word until it is first modified. [`SmallMap`] stores its first entry inline. The crate must
+//! not depend on the types that it stores. The tests are in the modules.
 
 mod map;
 mod on_demand;

@@ -1,12 +1,14 @@
+//! A hash map that stores its first entry inline.
+
 use std::borrow::Borrow;
 use std::hash::Hash;
 use std::ops::Index;
 
 use rustc_hash::FxHashMap;
 
-/// A map in no order. With one entry it allocates nothing and hashes nothing.
+/// An unordered map that neither allocates nor hashes while it has one entry.
 ///
-/// Invariant: `others` is not empty, and does not have the key of `first`.
+/// Invariant: `others` is never an empty map, and never contains the key of `first`.
 #[derive(Debug)]
 pub struct FewMap<K, V> {
     first: Option<(K, V)>,
@@ -80,7 +82,7 @@ impl<K: Eq + Hash, V> FewMap<K, V> {
         }
     }
 
-    /// Returns the value that the key had.
+    /// Inserts a value and returns the key's previous value, if any.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         if let Some(present) = self.get_mut(&key) {
             return Some(std::mem::replace(present, value));
@@ -92,6 +94,7 @@ impl<K: Eq + Hash, V> FewMap<K, V> {
         None
     }
 
+    /// Removes a key and returns its value. The heap allocation is freed when its last entry is removed.
     pub fn remove<Q: Eq + Hash + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -115,7 +118,7 @@ impl<K: Eq + Hash + Borrow<Q>, Q: Eq + Hash + ?Sized, V> Index<&Q> for FewMap<K,
     type Output = V;
 
     fn index(&self, key: &Q) -> &V {
-        self.get(key).expect("the caller knows that it is there")
+        self.get(key).expect("no entry found for key")
     }
 }
 
@@ -128,7 +131,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// `None`: the key is removed.
+        /// A change without a value removes the key.
         #[test]
         fn it_is_a_map(changes in prop::collection::vec((0..4u8, any::<Option<u8>>()), 0..40)) {
             let (mut map, mut model) = (FewMap::default(), BTreeMap::new());

@@ -1,29 +1,32 @@
+//! A box that is allocated on first modification.
+
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Deref, DerefMut};
 
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
-/// Reads as `T::default()` until it is first borrowed mutably, which allocates it.
+/// A value that reads as `T::default()` until it is first borrowed mutably, which allocates it.
 #[derive(Clone, Debug)]
 pub struct OnDemand<T>(Option<Box<T>>);
 
+/// A type with a static default value, which an unallocated [`OnDemand`] dereferences to.
 pub trait Unused: Default + 'static {
-    /// One `Self::default()` for all.
+    /// Returns a shared instance that equals `Self::default()`.
     fn unused() -> &'static Self;
 }
 
-/// What is as good as new when it holds nothing.
+/// A collection that is equivalent to its default when it is empty.
 pub trait Collection {
     fn holds_nothing(&self) -> bool;
 }
 
 impl<T> OnDemand<T> {
-    /// Borrows it mutably, unless that would allocate it.
+    /// Borrows the value mutably if it is allocated already.
     pub fn if_used(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
-    /// Leaves it unused.
+    /// Takes the value out and frees the allocation.
     pub fn take_all(&mut self) -> T
     where
         T: Default,
@@ -31,11 +34,12 @@ impl<T> OnDemand<T> {
         self.0.take().map_or_else(T::default, |used| *used)
     }
 
+    /// Drops the value and frees the allocation.
     pub fn clear(&mut self) {
         self.0 = None;
     }
 
-    /// Gives back its room if it holds nothing.
+    /// Frees the allocation if the collection is empty.
     pub fn shrink(&mut self)
     where
         T: Collection,
