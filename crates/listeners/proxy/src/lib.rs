@@ -126,6 +126,9 @@ const STOP_TIME: Duration = Duration::from_secs(10);
 impl Proxy {
     /// Starts the proxy. `store` is the metadata store in which the brokers register. Call it within a runtime, which
     /// then accepts connections and serves HTTP.
+    ///
+    /// # Errors
+    /// A thread could not be started.
     pub fn start(
         settings: Settings,
         store: Option<Arc<dyn MetadataStore>>,

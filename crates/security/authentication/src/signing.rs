@@ -56,6 +56,10 @@ enum Signer {
 }
 
 impl SigningKey {
+    /// Loads a secret key. `value` has the format of `tokenSecretKey`: a file path, a `file:` or `data:` URL, or base64
+    /// text.
+    ///
+    /// # Errors
     /// The key cannot be read or is too short.
     pub fn secret(value: &str) -> Result<Self, BadKey> {
         let bytes = source::read(value)?;
@@ -68,6 +72,9 @@ impl SigningKey {
         Ok(SigningKey { algorithm, signer: Signer::Secret(bytes, kind) })
     }
 
+    /// Loads a PKCS#8 private key in DER or PEM. `value` locates it as in [`SigningKey::secret`].
+    ///
+    /// # Errors
     /// The key cannot be read, is corrupt, or is of an unsupported type.
     pub fn private(value: &str) -> Result<Self, BadKey> {
         let bytes = source::read(value)?;
