@@ -1,18 +1,54 @@
-//! One storage node: entries of ledgers, kept in one append-only log that is written once.
+//! A bookie's storage engine: ledger entries in an append-only log, where each entry is written once.
 //!
-//! Lives here: the log's files (`format`, `index`, `scan`, `open`), the rules about keys, fences, LACs and deletions and the group
-//! commit ([`BookieCore`]), reads ([`BookieReader`]), the thread that runs the core ([`Bookie`]), and several log folders as one
-//! storage ([`Storage`]).
-//! Must never know: topics, cursors, ensembles, the metadata store; how a request travelled.
-//! Read first: [`Request`], [`BookieCore`], then `core/plan.rs` for the decisions, `format.rs` for the bytes, `state.rs` for
-//! what is in memory, `core/segments.rs` for how segments come and go, and `compaction.rs` for how live data is moved ([`Compactor`]).
-//! Tests: `tests/` (rules, crashes at every byte, damage, full and failing disks, golden folder), tables beside the decisions.
+//! This crate contains the log's files (`format`, `index`, `scan`, `open`), the group commit and the rules for master
+//! keys, fences, LACs and deletions ([`BookieStateMachine`]), reads ([`BookieReader`]), compaction ([`Compactor`]), the
+//! threads that drive them ([`Bookie`]), and the combination of several log directories into one storage ([`Storage`]).
+//! It must not depend on topics, cursors, ensembles, the metadata store, or how a request was transported.
 //!
-//! The log is a folder of segments. A segment takes commits until it is full, is then sealed with an index, and is freed whole when all
-//! ledgers with entries in it are deleted. **Invariant:** a block that holds acknowledged bytes is not given other bytes before every byte
-//! in the segment is dead and what the segment alone knew (keys, fences, LACs, deletion marks) is durable elsewhere. **Invariant:** the
-//! commits alone rebuild everything; an index is only a short cut. What lives in segments that are mostly dead moves
-//! to the sorted tier.
+//! Read [`Request`] and [`BookieStateMachine`] first, then `state_machine/plan.rs` for the decisions, `format.rs` for
+//! the on-disk format, `state.rs` for the in-memory state and `state_machine/segments.rs` for the life cycle of
+//! segments. `tests/` covers the rules, crashes at every byte, corruption, full and failing disks, and a golden log
+//! directory. Table tests are beside the code that makes each decision.
+//!
+//! The log is a directory of segment files. The *active* segment receives commits until it is full and is then *sealed*
+//! with an index. An entry is *live* until its ledger is deleted, and *dead* afterwards. A segment is freed as a whole
+//! when all its entries are dead. Compaction moves the live entries of mostly dead segments to the *sorted tier*, whose
+//! segments are ordered by ledger and entry.
+//!
+//! # Invariants
+//!
+//! - A block that holds acknowledged bytes is not overwritten with other bytes until everything in its segment is dead
+//!   and the state that only this segment held (master keys, fences, LACs, tombstones) is durable elsewhere.
+//! - The commits alone are enough to rebuild all state; an index only speeds that up.
+//! - Compaction frees a segment only after the sorted segment that replaces it is durable, directory entry included,
+//!   and recorded in the log.
+//! - After a failed write or fsync, nothing is retried as if the data were on disk; the outcome is reported as unknown.
+//! - "No such entry" is a proof of absence. Corruption, loss and doubt have their own errors.
+//! - A ledger lives in one log directory. Before it is created, every other directory has recorded a higher ledger id,
+//!   so that after the loss of a directory the ledgers that may have been in it can be distinguished from new ones.
+//! - No segment is freed before a running backup has copied it.
+//! - On purpose, the group commit has no fixed delay and there is no switch to turn fsync off.
+//!
+//! # Where to start a change
+//!
+//! - The on-disk format: `format.rs`; this needs a new format version.
+//! - Master keys, fences and the content of a commit: `state_machine/plan.rs`.
+//! - Which thread writes a group commit: `driver/log.rs`; `commit_stats.rs` measures its latency.
+//! - What survives a crash: `state.rs`, `open.rs`.
+//! - Which ledgers corruption may have affected: `corruption.rs`, `scan.rs`, `LogState::missing_entry_error`.
+//!   [`BookieStateMachine::mark_end`] distinguishes corruption from a torn write.
+//! - Background scrubbing: `scrub.rs` (what is verified), `storage/scrubbing.rs` (when and how fast).
+//! - Where an entry is in a sealed segment: `index.rs`, `sealed_runs.rs`, `index_cache.rs`. Which segment holds it:
+//!   `overlap.rs`.
+//! - Read caches: `read_ahead.rs` (one ledger), `span_cache.rs` (interleaved ledgers), `recent.rs` (entries just
+//!   written).
+//! - Compaction and the sorted tier: `compaction.rs`, `compaction/`; the reasons are in `docs/decisions/compaction.md`.
+//! - Returning dead space and memory to the system: [`BookieStateMachine::release_idle_resources`] and
+//!   [`BookieStateMachine::set_expected_bytes`]; `driver/load.rs` decides when.
+//! - Which log directory a ledger lives in: `storage.rs`, `storage/routes.rs`.
+//! - Which log directories belong together, and the handling of a lost one: `storage/reconcile.rs`,
+//!   `storage/members.rs` (which has its own format version).
+//! - When a directory is full or the storage is read-only: `storage/disk_use.rs`.
 
 mod ahead;
 mod at_hand;
@@ -71,7 +107,7 @@ pub use crate::storage::{
     StorageState,
 };
 
-/// Every sync that the log issues. Leaving out any of them can lose what was acknowledged.
+/// Every fsync that the log issues. Skipping any of them can lose acknowledged data.
 pub const SYNC_POINTS: [disk::SyncPoint; 12] = [
     SYNC_COMMIT,
     SYNC_SEGMENT_HEADER,

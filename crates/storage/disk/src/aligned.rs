@@ -1,11 +1,13 @@
+//! Aligned buffers for direct I/O.
+
 use std::ops::{Deref, DerefMut};
 
 use crate::BLOCK;
 
-/// Bytes on the heap whose address is a multiple of [`BLOCK`], as direct I/O demands.
+/// A heap buffer whose address is a multiple of [`BLOCK`], as direct I/O requires.
 ///
-/// Invariant: `start` is where the first aligned address of `bytes` lies, and `start + len <= bytes.len()`. The vector is
-/// never resized, so that its address never changes.
+/// Invariant: `start` is the index of the first aligned address in `bytes`, and `start + len <= bytes.len()`. The
+/// vector is never resized, so its address never changes.
 #[derive(Debug)]
 pub struct AlignedBuf {
     bytes: Vec<u8>,
@@ -36,7 +38,7 @@ impl DerefMut for AlignedBuf {
     }
 }
 
-/// So that `Bytes::from_owner` can share slices of it.
+/// Lets `Bytes::from_owner` share slices of the buffer.
 impl AsRef<[u8]> for AlignedBuf {
     fn as_ref(&self) -> &[u8] {
         self

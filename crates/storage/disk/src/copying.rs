@@ -1,14 +1,16 @@
+//! Copies a file to another disk in small steps.
+
 use std::io;
 use std::sync::Arc;
 
 use crate::{AlignedBuf, BLOCK, DiskFile, SyncPoint};
 
-/// What is read and written at once, in bytes: others who wait for the disk wait for that much.
+/// Bytes read and written per step. Other users of the disk wait for at most one such chunk.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// A file on its way to another disk, a piece at a time.
+/// A copy of one file to another disk, made one chunk at a time.
 ///
-/// Pieces that are all zero are not written, so that a file with holes does not grow by being copied.
+/// Chunks that contain only zeros are not written, so a sparse file stays sparse.
 #[derive(Debug)]
 pub struct FileCopy {
     from: Arc<dyn DiskFile>,
@@ -20,18 +22,19 @@ pub struct FileCopy {
 }
 
 impl FileCopy {
-    /// Copies what `from` holds before `end` into `to`, which holds nothing there yet and will be `file_bytes` long. Behind `end`, `to`
-    /// stays as it is.
+    /// Prepares to copy the first `end` bytes of `from` into `to`, which must not hold data in that range yet and will
+    /// be `file_bytes` long. The content of `to` after `end` is left unchanged.
     pub fn new(from: Arc<dyn DiskFile>, to: Arc<dyn DiskFile>, end: u64, file_bytes: u64) -> FileCopy {
-        assert!(end <= file_bytes, "a copy is no shorter than what it holds");
+        assert!(end <= file_bytes, "the destination is at least as long as the copied range");
         let buf = AlignedBuf::zeroed(PIECE_BYTES.min(end.next_multiple_of(BLOCK as u64) as usize));
         FileCopy { from, to, at: 0, end, file_bytes, buf }
     }
 
-    /// Copies the next piece; its length in bytes. `None`: the copy is whole, and durable but for its name.
+    /// Copies the next chunk and returns its length in bytes. Returns `None` when the copy is complete and durable,
+    /// except for its directory entry.
     ///
     /// # Errors
-    /// Those of the disks, and `UnexpectedEof` if the file ends before what is to be copied does.
+    /// I/O errors of either disk, and `UnexpectedEof` if the source is shorter than the range to copy.
     pub fn step(&mut self, point: SyncPoint) -> io::Result<Option<u64>> {
         if self.at == self.end {
             self.to.set_len(self.file_bytes)?;
@@ -39,7 +42,7 @@ impl FileCopy {
             return Ok(None);
         }
         let len = (self.end - self.at).min(self.buf.len() as u64) as usize;
-        // Direct files are read and written by whole blocks; what is too much in the last one is cut off at the end.
+        // Direct I/O reads and writes whole blocks. The final `set_len` cuts off the excess of the last block.
         let blocks = len.next_multiple_of(BLOCK);
         let read = self.from.read_at(&mut self.buf[..blocks], self.at)?;
         if read < len {
@@ -65,7 +68,7 @@ mod tests {
 
     const POINT: SyncPoint = SyncPoint("test");
 
-    /// What a copy of a file of 3 pieces and a bit holds, whose second piece is a hole.
+    /// Copies a file of a little over 3 chunks, whose second chunk is a hole, and checks the content of the copy.
     fn check(from: &dyn Disk, to: &dyn Disk, end: u64, file_bytes: u64) {
         let path = Path::new("file");
         let file = from.create(path, OpenMode::Write).unwrap();

@@ -1,13 +1,19 @@
-//! The seam between everything durable and the operating system's files.
+//! The file system interface that all durable state is written through.
 //!
-//! What lives here: the [`Disk`] and [`DiskFile`] traits, the real file system behind them ([`RealDisk`]), and (in
-//! `simulated`) a disk that loses, reorders and tears whatever was not synced. Log, metadata and cursors reach files
-//! only through this seam, so that the simulated disk can prove that no sync is missing.
+//! This crate contains the [`Disk`] and [`DiskFile`] traits, their implementation on the real file system
+//! ([`RealDisk`]), and a simulated disk (in `simulated`) that loses, reorders and tears writes that were not fsynced.
+//! It must not depend on storage formats, ledgers or topics.
 //!
-//! What this room must never know: formats, ledgers, topics.
+//! Read [`Disk`], [`DiskFile`] and [`SyncPoint`] first. Unit tests are beside the code; `tests/simulated.rs` checks the
+//! guarantees of the simulated disk with random operation histories.
 //!
-//! Read first: [`Disk`], [`DiskFile`], [`SyncPoint`]. Tests: beside the code, and `tests/simulated.rs` for the simulated
-//! disk, which is held to its promises by random histories.
+//! **Invariant:** the log, the metadata store and cursors access files only through these traits, so that tests on the
+//! simulated disk can prove that no fsync is missing.
+//!
+//! - To add an fsync anywhere, name its [`SyncPoint`] and add it to its crate's list (`bookie::SYNC_POINTS`,
+//!   `metadata::sync_points::ALL`). The tests of the `sim` crate skip each listed point in turn and must then lose
+//!   data.
+//! - To change what a simulated crash can lose, start in `simulated/file.rs` and `simulated/folder.rs`.
 
 mod aligned;
 mod copying;
@@ -22,58 +28,60 @@ pub use aligned::AlignedBuf;
 pub use copying::FileCopy;
 pub use real::{OpenDiskError, RealDisk, create_private_file, create_private_folder};
 
-/// Names one place in the product where a sync is issued, so that a test can leave out exactly that one and must
-/// then find data lost.
+/// The name of one call site of fsync. A test can skip exactly that fsync and must then observe data loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SyncPoint(pub &'static str);
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// Reads only, through the page cache.
+    /// Read-only, through the page cache.
     Read,
     /// Reads and writes through the page cache.
     Write,
-    /// Reads and writes around the page cache where the file system allows it, else as [`OpenMode::Write`]
-    /// (see [`DiskFile::is_direct`]). Buffers, offsets and lengths must be multiples of [`BLOCK`].
+    /// Reads and writes with direct I/O (`O_DIRECT`) if the file system supports it, otherwise like [`OpenMode::Write`]
+    /// (see [`DiskFile::is_direct`]). Buffer addresses, offsets and lengths must be multiples of [`BLOCK`].
     Direct,
 }
 
-/// Alignment, in bytes, of direct I/O. A power cut may keep any part of an unsynced block, by sectors of 512 bytes.
+/// The alignment of direct I/O, in bytes. After a power failure, any of the 512-byte sectors of a block that was not
+/// fsynced may have survived.
 pub const BLOCK: usize = 4096;
 
-/// A folder tree. Paths are relative to its root. All calls block.
+/// A directory tree. Paths are relative to its root. All calls block.
 pub trait Disk: Send + Sync + 'static {
-    /// Creates a new empty file; fails with `AlreadyExists` if there is one. The directory entry is durable only
-    /// after [`Disk::sync_dir`].
+    /// Creates a new empty file, or fails with `AlreadyExists`. The directory entry is durable only after
+    /// [`Disk::sync_dir`].
     fn create(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens an existing file; `NotFound` if there is none.
+    /// Opens an existing file, or fails with `NotFound`.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
-    /// Renames over whatever is at `to`. Durable only after [`Disk::sync_dir`] of the folders.
+    /// Renames a file, replacing any file at `to`. The rename is durable only after [`Disk::sync_dir`] of the
+    /// directories involved.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file. Durable only after [`Disk::sync_dir`].
+    /// Removes a file. The removal is durable only after [`Disk::sync_dir`].
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Creates a folder and its parents; no error if it exists.
+    /// Creates a directory and its parents. Succeeds if the directory already exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
-    /// Names (not paths) in a folder, sorted; `NotFound` if there is no such folder.
+    /// Returns the sorted names (not paths) in a directory, or `NotFound` if the directory does not exist.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
-    /// Makes the folder's entries durable.
+    /// Fsyncs a directory, which makes its entries durable.
     fn sync_dir(&self, path: &Path, point: SyncPoint) -> io::Result<()>;
-    /// Bytes a process may still write.
+    /// Returns the free space that a process may still use, in bytes.
     fn available_bytes(&self) -> io::Result<u64>;
-    /// Bytes of the whole file system, the used ones included.
+    /// Returns the size of the whole file system, used space included, in bytes.
     fn total_bytes(&self) -> io::Result<u64>;
-    /// The path as an operator finds it, for messages.
+    /// Returns the path including the root, for messages to operators.
     fn full_path(&self, path: &Path) -> PathBuf {
         path.to_owned()
     }
 }
 
-/// One open file. Positioned calls only; safe to share between threads.
+/// An open file. All I/O is positional, so the file can be shared between threads.
 pub trait DiskFile: Send + Sync + std::fmt::Debug + 'static {
-    /// Length in bytes.
+    /// Returns the length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// What the file takes on the disk at most, in bytes: less than its length if it is known to have holes.
+    /// Returns an upper bound on the disk space that the file uses, in bytes. This is less than its length if the file
+    /// is known to be sparse.
     fn allocated_bytes(&self) -> io::Result<u64> {
         self.len()
     }
@@ -81,7 +89,7 @@ pub trait DiskFile: Send + Sync + std::fmt::Debug + 'static {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Whether writes go around the page cache.
+    /// Whether writes use direct I/O and bypass the page cache.
     fn is_direct(&self) -> bool;
     /// Sets the length; new bytes read as zero.
     fn set_len(&self, len: u64) -> io::Result<()>;
@@ -89,6 +97,6 @@ pub trait DiskFile: Send + Sync + std::fmt::Debug + 'static {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Writes all of `buf` at `offset`.
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
-    /// fdatasync: on return everything written before is durable, and so is the length.
+    /// Calls fdatasync. On return, all earlier writes and the file's length are durable.
     fn sync(&self, point: SyncPoint) -> io::Result<()>;
 }

@@ -1,3 +1,6 @@
+//! The [`Disk`] implementation on the operating system's file system, with directory locking and owner-only
+//! permissions.
+
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -11,44 +14,44 @@ use crate::{AlignedBuf, BLOCK, Disk, DiskFile, OpenMode, SyncPoint};
 const LOCK_FILE: &str = "LOCK";
 const PROBE_FILE: &str = "direct-io.probe";
 
-/// A folder of the operating system's file system, held by this process alone until it is dropped.
+/// A directory of the operating system's file system, locked exclusively by this process until the value is dropped.
 #[derive(Debug)]
 pub struct RealDisk {
     root: PathBuf,
-    /// Holds the folder's lock; the kernel releases it when the process ends, however it ends.
+    /// Holds the directory's lock. The kernel releases the lock when the process ends, even if it crashes.
     _lock: File,
     direct: OnceLock<bool>,
 }
 
-/// Why a data folder cannot be used.
+/// Why a data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenDiskError {
-    /// Another process holds the folder.
-    #[error("data folder `{}` is in use by another process{}: stop that one first, or choose another folder", .root.display(), .holder)]
+    /// Another process holds the directory's lock.
+    #[error("data directory `{}` is in use by another process{}: stop that process first, or choose another directory", .root.display(), .holder)]
     InUse {
-        /// The folder.
+        /// The data directory.
         root: PathBuf,
-        /// ` (pid N)`, or empty if it is not known.
+        /// The lock holder as ` (pid N)`, or empty if it is not known.
         holder: String,
     },
-    /// The operating system refused.
+    /// A system call failed.
     #[error("cannot {tried} `{}`", .path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed, as a verb phrase.
         tried: &'static str,
-        /// On which file or folder.
+        /// The file or directory that the operation was applied to.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The operating system's error.
         source: io::Error,
     },
 }
 
 impl RealDisk {
-    /// Creates the folder if it is missing and takes its lock. On return the folder itself is durable in its parent.
+    /// Creates the directory if it is missing and locks it. On return the directory's entry in its parent is durable.
     pub fn open(root: impl Into<PathBuf>) -> Result<RealDisk, OpenDiskError> {
         let root = root.into();
         create_folder_durably(&root).map_err(|source| OpenDiskError::Io {
-            tried: "create the data folder",
+            tried: "create the data directory",
             path: root.clone(),
             source,
         })?;
@@ -75,15 +78,16 @@ impl RealDisk {
             }
             Err(TryLockError::Error(source)) => return Err(failed("lock")(source)),
         }
-        // The process id only serves the message above; losing it costs nothing.
+        // The process id is used only in the error message above, so it needs no fsync.
         lock.set_len(0).map_err(failed("truncate"))?;
         writeln!(lock, "{}", std::process::id()).map_err(failed("write to"))?;
         tighten(&root);
         Ok(RealDisk { root, _lock: lock, direct: OnceLock::new() })
     }
 
-    /// Whether the file system takes direct writes. Probed once, by writing one block. If it does not, files opened with
-    /// [`OpenMode::Direct`] are buffered, which costs several times the CPU: worth one warning.
+    /// Whether the file system supports direct I/O. The first call finds out by writing one block. Without support,
+    /// files opened with [`OpenMode::Direct`] are buffered, which costs several times the CPU, so callers should warn
+    /// about it once.
     pub fn supports_direct(&self) -> bool {
         *self.direct.get_or_init(|| {
             let path = self.root.join(PROBE_FILE);
@@ -100,7 +104,7 @@ impl RealDisk {
         })
     }
 
-    /// The folder.
+    /// The root directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -118,12 +122,14 @@ impl RealDisk {
     }
 }
 
-/// Creates a file, or empties the one that is there. What servers keep are their users' messages: nobody else can read it.
+/// Creates or truncates a file. A new file is accessible only to its owner, because servers store their users'
+/// messages.
 pub fn create_private_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(PRIVATE_FILE).open(path)
 }
 
-/// Creates a folder and what is missing above it, for the same reason closed to others; no error if it exists.
+/// Creates a directory and its missing parents, accessible only to their owner. Succeeds if the directory already
+/// exists.
 pub fn create_private_folder(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(PRIVATE_FOLDER).create(path)
 }
@@ -131,10 +137,10 @@ pub fn create_private_folder(path: &Path) -> io::Result<()> {
 const PRIVATE_FILE: u32 = 0o600;
 const PRIVATE_FOLDER: u32 = 0o700;
 
-/// Closes a folder and those in it to other users, as far as they are this process's own. A wish, no promise: some file systems know no
-/// permissions.
+/// Restricts a directory and its immediate subdirectories to their owner, if this process's user owns them. This is
+/// best effort: some file systems do not support permissions.
 fn tighten(root: &Path) {
-    // Root could change everybody's.
+    // Ownership is checked explicitly, because root could change the permissions of any user's directories.
     let Ok(user) = std::fs::metadata("/proc/self").map(|process| process.uid()) else { return };
     let inner = std::fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
     for folder in inner.chain([root.to_owned()]) {
@@ -145,10 +151,10 @@ fn tighten(root: &Path) {
         }
         let mode = format!("{:o}", found.mode() & 0o777);
         match std::fs::set_permissions(&folder, Permissions::from_mode(PRIVATE_FOLDER)) {
-            // Whoever has read it through his group hears why he cannot any more.
-            Ok(()) => tracing::info!(folder = %folder.display(), mode, "closed this folder to other users"),
+            // Logged so that a user who had access through the group can find out why the access is gone.
+            Ok(()) => tracing::info!(folder = %folder.display(), mode, "restricted directory permissions to the owner (mode 700)"),
             Err(error) => {
-                tracing::warn!(folder = %folder.display(), %error, "other users can read this folder, and that cannot be changed");
+                tracing::warn!(folder = %folder.display(), %error, "directory is accessible to other users and its permissions cannot be changed; restrict them manually");
             }
         }
     }
@@ -158,12 +164,13 @@ fn direct_flag() -> i32 {
     OFlags::DIRECT.bits().cast_signed()
 }
 
-/// Names the file in the error, which the operating system does not.
+/// Adds the path to an error message, which the operating system's errors lack.
 fn name_path(error: io::Error, path: &Path) -> io::Error {
     io::Error::new(error.kind(), format!("`{}`: {error}", path.display()))
 }
 
-/// Creates what is missing of `root` from the top down, syncing each parent, so that no later sync inside it is in vain.
+/// Creates the missing components of `root` from the top down and fsyncs each parent. Otherwise a crash could lose the
+/// directory together with the files that were fsynced inside it.
 fn create_folder_durably(root: &Path) -> io::Result<()> {
     if root.is_dir() {
         return Ok(());
@@ -268,7 +275,8 @@ impl DiskFile for RealFile {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
-            // A direct read that ends inside a block has met the end of the file; going on from there would not be aligned.
+            // A direct read that ends inside a block has reached the end of the file. Another read from there would be
+            // unaligned.
             if self.direct && !filled.is_multiple_of(BLOCK) {
                 break;
             }
@@ -346,7 +354,7 @@ mod tests {
         }
         RealDisk::open(&root).unwrap();
         assert_eq!((mode(&root), mode(&log)), (0o700, 0o700));
-        assert_eq!(mode(folder.path()), 0o755, "whose the folder around it is, nobody knows");
+        assert_eq!(mode(folder.path()), 0o755, "the parent directory may belong to another application");
     }
 
     #[test]

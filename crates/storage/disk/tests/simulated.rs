@@ -1,5 +1,5 @@
-//! The simulated disk is held to its promises: what was synced is there, what was not is any mixture of its past, and every kind
-//! of loss really happens.
+//! Checks the guarantees of the simulated disk: fsynced data survives a crash, other data is some mix of its earlier
+//! states, and every kind of loss actually occurs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -54,8 +54,8 @@ fn sector(bytes: &[u8], at: usize) -> [u8; SECTOR] {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// Every length and every sector found after a crash is one the file had since its last sync; without a crash, every byte
-    /// is the last one written.
+    /// After a crash, each file length and each sector is one that the file had since its last fsync. Without a crash,
+    /// each byte is the last one written.
     #[test]
     fn a_crash_leaves_a_mixture_of_the_past_since_the_last_sync(
         steps in prop::collection::vec(step(), 0..40), cut in 0..60_u64, seed: u64,
@@ -67,7 +67,7 @@ proptest! {
         disk.sync_dir(Path::new(""), DIR).unwrap();
         let set_up = disk.op_count();
         disk.crash_at(set_up + cut);
-        // Per file, its states since its last successful sync, oldest first.
+        // For each file, its states since its last successful fsync, oldest first.
         let mut pasts = vec![vec![Vec::<u8>::new()]; 3];
         for step in steps {
             let done = match step {
@@ -115,23 +115,24 @@ proptest! {
                 prop_assert!(past.iter().any(|state| state.len() == bytes.len()), "length {}", bytes.len());
                 for at in (0..bytes.len()).step_by(SECTOR) {
                     let mut got = sector(&bytes, at);
-                    // A sector may come from a longer past; what lies beyond the surviving end is then cut off.
+                    // A sector may come from a state in which the file was longer. Bytes beyond the surviving length
+                    // are then cut off.
                     let inside = (bytes.len() - at).min(SECTOR);
                     got[inside..].fill(0);
                     let known = past.iter().any(|state| sector(state, at)[..inside] == got[..inside]);
-                    prop_assert!(known, "file {n}: sector at {at} was never so");
+                    prop_assert!(known, "file {n}: the sector at {at} never had this content");
                 }
                 if past.len() == 1 {
                     prop_assert_eq!(&bytes, &past[0]);
                 }
             }
-            // What was found is durable: another crash changes nothing.
+            // The state after a crash is durable: another crash changes nothing.
             prop_assert_eq!(found.files(), found.after_crash(seed).files());
         }
     }
 }
 
-/// What can become of two unsynced blocks, an unsynced entry and an unsynced rename: all of it does become.
+/// Every possible outcome for blocks, directory entries and a rename that were not fsynced occurs with some seed.
 #[test]
 fn every_kind_of_loss_happens() {
     let disk = SimDisk::new(1);
@@ -178,7 +179,7 @@ fn every_kind_of_loss_happens() {
     assert!(seen.values().all(|&times| times > 0), "{seen:?}");
 }
 
-/// A synced file in a folder that was never synced itself can vanish with it.
+/// An fsynced file can vanish together with its directory if the directory's own entry was never fsynced.
 #[test]
 fn syncing_a_file_or_folder_does_not_make_its_own_entry_durable() {
     let disk = SimDisk::new(1);

@@ -1,14 +1,17 @@
+//! Decides at random which changes that were not fsynced survive a simulated crash.
+
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// How kind one crash is. Drawn once for a whole crash, because purely independent choices would hardly ever produce the
-/// plain cases (nothing unsynced survived; everything did) in which most missing syncs show.
+/// How much data that was not fsynced survives one crash. The model is drawn once per crash, because purely independent
+/// choices would almost never produce the extreme cases (nothing survives, everything survives) that expose most
+/// missing fsyncs.
 pub(super) enum Fate {
     LoseAll,
     KeepAll,
-    /// Every piece keeps a prefix of its changes.
+    /// Each block, file length and directory keeps a prefix of its changes.
     Prefix,
-    /// Every piece is kept with this probability.
+    /// Each change is kept with this probability.
     Scatter(f64),
 }
 
@@ -24,7 +27,7 @@ impl Fate {
         }
     }
 
-    /// How many of `changes` successive states of one piece were gone through: 0 is the durable state.
+    /// Picks which of `changes` successive states survives. 0 is the last durable state.
     pub(super) fn pick(&self, changes: usize, rng: &mut SmallRng) -> usize {
         match self {
             Fate::LoseAll => 0,
@@ -41,7 +44,7 @@ impl Fate {
         }
     }
 
-    /// Whether one change that is in the kept prefix, or not, survives.
+    /// Whether one directory change survives. `in_prefix` says whether the change is in the prefix that `pick` chose.
     pub(super) fn keeps(&self, in_prefix: bool, rng: &mut SmallRng) -> bool {
         match self {
             Fate::Scatter(keep) => rng.random_bool(*keep),

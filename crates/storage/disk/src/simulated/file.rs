@@ -1,3 +1,5 @@
+//! The content of a simulated file, tracked block by block.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -11,24 +13,24 @@ const SECTOR: usize = 512;
 
 type Block = [u8; BLOCK];
 
-/// The content of one file: what a reader sees, what is durable, and everything in between that a crash may leave.
+/// The content of one file: what readers see, what is durable, and every intermediate state that a crash may leave.
 #[derive(Clone, Default)]
 pub(super) struct Content {
     blocks: BTreeMap<u64, Versions>,
-    /// Blocks with unsynced versions.
+    /// Blocks with versions that were not fsynced.
     dirty: BTreeSet<u64>,
     len: u64,
     durable_len: u64,
-    /// Lengths the file had since its last sync, oldest first.
+    /// Lengths the file has had since its last fsync, oldest first.
     unsynced_lens: Vec<u64>,
 }
 
-/// One block's history since its last sync. A block that was never written is absent and reads as zero.
+/// One block's history since its last fsync. A block that was never written has no history and reads as zeros.
 #[derive(Clone)]
 struct Versions {
     current: Arc<Block>,
     durable: Option<Arc<Block>>,
-    /// States the block went through since its last sync, oldest first. Each may have reached the medium, or not.
+    /// States of the block since its last fsync, oldest first. Any of them may have reached the storage medium.
     unsynced: Vec<Arc<Block>>,
 }
 
@@ -37,7 +39,7 @@ impl Content {
         self.len
     }
 
-    /// Bytes of blocks that were written at some time.
+    /// Returns the total size of the blocks that were ever written, in bytes.
     pub(super) fn allocated_bytes(&self) -> u64 {
         (self.blocks.len() * BLOCK) as u64
     }
@@ -96,8 +98,8 @@ impl Content {
         self.unsynced_lens.clear();
     }
 
-    /// A sync that failed. As on Linux, what was dirty counts as clean from now on: part of it reached the medium, readers go on
-    /// seeing all of it, and no later sync will write the rest.
+    /// Simulates a failed fsync. As on Linux, the dirty blocks count as clean afterwards: some of them reached the
+    /// storage medium, readers still see all of them, and no later fsync writes the rest.
     pub(super) fn fail_sync(&mut self, rng: &mut SmallRng) {
         let fate = Fate::draw(rng);
         for index in std::mem::take(&mut self.dirty) {
@@ -110,7 +112,7 @@ impl Content {
         self.unsynced_lens.clear();
     }
 
-    /// What a machine finds after a crash.
+    /// Returns the content that survives a crash.
     pub(super) fn after_crash(&self, fate: &Fate, rng: &mut SmallRng) -> Content {
         let len = self.surviving_len(fate, rng);
         let mut found = Content { len, durable_len: len, ..Content::default() };
@@ -155,7 +157,7 @@ impl Content {
 }
 
 impl Versions {
-    /// One state the medium may be in: any of the block's versions, or a mixture of two by sectors.
+    /// Picks a state that the block may have on the storage medium: any of its versions, or a sector-wise mix of two.
     fn survivor(&self, fate: &Fate, rng: &mut SmallRng) -> Option<Arc<Block>> {
         let version = |n: usize| match n {
             0 => self.durable.clone(),

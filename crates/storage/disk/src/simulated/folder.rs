@@ -1,19 +1,21 @@
+//! The entries of a simulated directory.
+
 use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
 
 use super::Fate;
 
-/// Names a file or folder of the simulated disk whatever its path is at the moment.
+/// Identifies a file or directory of the simulated disk independently of its current path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Inode(pub(super) u64);
 
-/// The entries of one folder: what a process sees, what is durable, and the changes in between.
+/// The entries of one directory: what a process sees, what is durable, and the changes in between.
 #[derive(Clone, Default)]
 pub(super) struct Folder {
     pub(super) entries: BTreeMap<String, Inode>,
     durable: BTreeMap<String, Inode>,
-    /// Changes since the last sync, oldest first. Each may have reached the medium, or not.
+    /// Changes since the last fsync, oldest first. Any of them may have reached the storage medium.
     unsynced: Vec<Change>,
 }
 
@@ -26,7 +28,7 @@ enum Change {
     Unlink {
         name: String,
     },
-    /// One step, as every journaling file system has it: never half of it.
+    /// Atomic, as in every journaling file system.
     Rename {
         from: String,
         to: String,
@@ -52,7 +54,7 @@ impl Folder {
         self.unsynced.clear();
     }
 
-    /// What a machine finds after a crash: any subset of the unsynced changes.
+    /// Returns the directory as it survives a crash: with any subset of the changes that were not fsynced.
     pub(super) fn after_crash(&self, fate: &Fate, rng: &mut SmallRng) -> Folder {
         let mut entries = self.durable.clone();
         let prefix = fate.pick(self.unsynced.len(), rng);

@@ -1,16 +1,17 @@
-//! A disk in memory that keeps only what it promised: after a crash, everything since the last sync of a file or folder
-//! may be lost, kept, reordered or torn, each piece on its own.
+//! An in-memory disk that keeps only what was made durable. After a crash, each change since the last fsync of a file
+//! or directory may independently be lost, kept, reordered or torn.
 //!
-//! [`SimDisk`] is a handle; clones see the same disk. A run is cut with [`SimDisk::crash_at`] and goes on with the disk that
-//! [`SimDisk::after_crash`] returns. [`SimDisk::skip_sync`] leaves out one sync point, for tests that must then lose data.
+//! [`SimDisk`] is a handle; clones share the same disk. A test schedules a crash with [`SimDisk::crash_at`] and
+//! continues on the disk that [`SimDisk::after_crash`] returns. [`SimDisk::skip_sync`] disables one sync point, for
+//! tests that must then lose data.
 //!
-//! What is promised, and no more:
-//! - a file's bytes and length are durable after its `sync`; before, every 4096-byte block may be in any state it went
-//!   through since the last sync, or in a mixture of two of them by sectors of 512 bytes, independently of all other blocks;
-//! - an entry of a folder (a file or a folder created, renamed or removed in it) is durable after `sync_dir` of that folder; before,
-//!   every change may be lost or kept on its own, a rename as a whole. Syncing a file does not make its entry durable, nor does syncing a folder
-//!   its own entry in its parent;
-//! - a sync that fails drops what was dirty: readers still see it, a later sync does not write it.
+//! The disk gives these guarantees and no others:
+//! - A file's bytes and length are durable after its `sync`. Until then, each 4096-byte block may be in any state it
+//!   had since the last fsync, or in a mix of two such states by 512-byte sectors, independently of all other blocks.
+//! - A directory entry (a file or directory that was created, renamed or removed) is durable after `sync_dir` of the
+//!   containing directory. Until then, each change may be lost or kept independently; a rename is atomic. Fsyncing a
+//!   file or a directory does not make its own entry in its parent durable.
+//! - A failed fsync drops the dirty data: readers still see the data, but a later fsync does not write it.
 
 mod fate;
 mod file;
@@ -37,7 +38,7 @@ use crate::SyncPoint;
 #[derive(Clone)]
 pub struct SimDisk(Arc<Mutex<State>>);
 
-/// Every operation after the crash fails with this, wrapped in an [`io::Error`].
+/// The error of every operation after the simulated crash, wrapped in an [`io::Error`].
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the simulated machine has crashed")]
 pub struct Crashed;
@@ -52,7 +53,7 @@ pub fn is_crashed(error: &io::Error) -> bool {
 pub enum Op {
     /// A file was created.
     Create(PathBuf),
-    /// A folder was created.
+    /// A directory was created.
     CreateDir(PathBuf),
     /// A file was renamed.
     Rename(PathBuf, PathBuf),
@@ -62,25 +63,25 @@ pub enum Op {
     Write {
         /// The file.
         path: PathBuf,
-        /// In bytes.
+        /// The offset of the write, in bytes.
         offset: u64,
-        /// In bytes.
+        /// The length of the write, in bytes.
         len: usize,
     },
     /// A file's length was set.
     SetLen(PathBuf, u64),
-    /// A file was synced.
+    /// A file was fsynced.
     Sync(PathBuf, SyncPoint),
-    /// A folder was synced.
+    /// A directory was fsynced.
     SyncDir(PathBuf, SyncPoint),
 }
 
-/// A fault for one operation.
+/// A fault to inject into one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The operation fails with `StorageFull` and changes nothing.
     NoSpace,
-    /// The operation fails with an I/O error. A write changes nothing; a sync drops what was dirty.
+    /// The operation fails with an I/O error. A write changes nothing; an fsync drops the dirty data.
     Io,
 }
 
@@ -109,7 +110,7 @@ enum Node {
 const ROOT: Inode = Inode(0);
 
 impl SimDisk {
-    /// An empty disk. The seed decides what a failed sync leaves.
+    /// Creates an empty disk. The seed determines which data survives a failed fsync.
     pub fn new(seed: u64) -> SimDisk {
         let nodes = BTreeMap::from([(ROOT, Node::Folder(Folder::default()))]);
         SimDisk(Arc::new(Mutex::new(State {
@@ -129,18 +130,18 @@ impl SimDisk {
         })))
     }
 
-    /// Lets the machine crash during operation number `op` (counted from 0): it may take effect as far as an unsynced one
-    /// can, and it and all later ones, reads included, fail with [`Crashed`].
+    /// Schedules a crash during operation number `op` (counted from 0). That operation may take effect like any change
+    /// that was not fsynced. It and all later operations, reads included, fail with [`Crashed`].
     pub fn crash_at(&self, op: u64) {
         self.0.lock().crash_at = Some(op);
     }
 
-    /// Crashes between two operations: all later ones fail with [`Crashed`].
+    /// Crashes between two operations: all later operations fail with [`Crashed`].
     pub fn crash_now(&self) {
         self.0.lock().crashed = true;
     }
 
-    /// Whether the planned operation was reached, and the machine crashed in it.
+    /// Whether the operation scheduled with [`SimDisk::crash_at`] was reached, and the machine crashed in it.
     pub fn was_cut(&self) -> bool {
         let state = self.0.lock();
         state.crash_at.is_some_and(|op| (state.ops.len() as u64) > op)
@@ -151,9 +152,9 @@ impl SimDisk {
         self.0.lock().crashed
     }
 
-    /// The disk as the machine finds it when it starts again now; `seed` decides what unsynced changes survived. Skipped sync
-    /// points and the capacity stay, counters start at zero, other faults are gone. This disk is left as it is, so that one history can
-    /// be continued in several ways.
+    /// Returns the disk as it would be found after a power failure now. `seed` determines which of the changes that
+    /// were not fsynced survive. Skipped sync points and the capacity carry over, counters restart at zero, and other
+    /// faults are cleared. `self` is unchanged, so one history can be continued in several ways.
     pub fn after_crash(&self, seed: u64) -> SimDisk {
         let old = self.0.lock();
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -161,7 +162,7 @@ impl SimDisk {
         let mut nodes = BTreeMap::new();
         let mut reached = vec![ROOT];
         while let Some(inode) = reached.pop() {
-            // Every node exists: inodes are only dropped by not being reached here.
+            // The lookup cannot fail: an inode is dropped only by being unreachable in this traversal.
             let found = match &old.nodes[&inode] {
                 Node::File(content) => Node::File(content.after_crash(&fate, &mut rng)),
                 Node::Folder(folder) => {
@@ -183,8 +184,9 @@ impl SimDisk {
         disk
     }
 
-    /// The disk as the next process finds it when this one is killed and the machine goes on: nothing is lost, and nothing is
-    /// more durable than before. Otherwise as [`SimDisk::after_crash`].
+    /// Returns the disk as the next process would find it if this process were killed and the machine kept running:
+    /// nothing is lost, and nothing is more durable than before. In other respects this is like
+    /// [`SimDisk::after_crash`].
     pub fn after_kill(&self, seed: u64) -> SimDisk {
         let old = self.0.lock();
         let disk = SimDisk::new(seed);
@@ -198,7 +200,7 @@ impl SimDisk {
         disk
     }
 
-    /// Turns every sync at `point` into one that does nothing and reports success.
+    /// Makes every fsync at `point` do nothing and report success.
     pub fn skip_sync(&self, point: SyncPoint) {
         self.0.lock().skipped.insert(point);
     }
@@ -208,27 +210,27 @@ impl SimDisk {
         self.0.lock().faults.insert(op, fault);
     }
 
-    /// Limits the bytes of written blocks of all files; `None` lifts the limit.
+    /// Limits the total size of the written blocks of all files; `None` removes the limit.
     pub fn set_capacity_bytes(&self, capacity: Option<u64>) {
         self.0.lock().capacity_bytes = capacity;
     }
 
-    /// Bytes of written blocks of all files that have a name.
+    /// Returns the total size of the written blocks of all files that are still linked, in bytes.
     pub fn used_bytes(&self) -> u64 {
         self.0.lock().used_bytes()
     }
 
-    /// Bytes written since the disk was made.
+    /// Returns the bytes written since the disk was created.
     pub fn written_bytes(&self) -> u64 {
         self.0.lock().written_bytes
     }
 
-    /// Bytes asked for by reads since the disk was made.
+    /// Returns the bytes requested by reads since the disk was created.
     pub fn read_bytes(&self) -> u64 {
         self.0.lock().read_bytes
     }
 
-    /// Operations so far; the next one has this number.
+    /// Returns the number of operations so far, which is also the number of the next operation.
     pub fn op_count(&self) -> u64 {
         self.0.lock().ops.len() as u64
     }
@@ -238,17 +240,17 @@ impl SimDisk {
         self.0.lock().ops.clone()
     }
 
-    /// Syncs so far at each point, the skipped ones included.
+    /// Returns the number of fsyncs so far at each sync point, skipped ones included.
     pub fn syncs(&self) -> BTreeMap<SyncPoint, u64> {
         self.0.lock().syncs.clone()
     }
 
-    /// Digest of all operations so far with the bytes they wrote.
+    /// Returns a hash of all operations so far, including the bytes they wrote.
     pub fn trace(&self) -> u64 {
         self.0.lock().trace.finish()
     }
 
-    /// Damages one bit of a file, durably. Nothing happens if that block was never written.
+    /// Durably corrupts one bit of a file. Does nothing if that block was never written.
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) -> io::Result<()> {
         let mut state = self.0.lock();
         let inode = state.find(path)?;
@@ -273,10 +275,10 @@ impl fmt::Debug for SimDisk {
     }
 }
 
-/// What becomes of an operation that has been counted.
+/// The outcome of an operation that has been counted.
 enum Verdict {
     Perform,
-    /// The machine crashes meanwhile: the change is made, but not reported.
+    /// The machine crashes during the operation: the change is made, but the caller gets an error.
     PerformAndCrash,
     Fail(Fault),
 }
@@ -298,7 +300,7 @@ impl State {
         Ok(self.faults.remove(&number).map_or(Verdict::Perform, Verdict::Fail))
     }
 
-    /// Counts an operation and performs it as its verdict says.
+    /// Counts an operation and applies `change` unless a fault is injected.
     fn perform(&mut self, op: Op, change: impl FnOnce(&mut State)) -> io::Result<()> {
         match self.count(op)? {
             Verdict::Perform => {
@@ -331,7 +333,7 @@ impl State {
         Ok(inode)
     }
 
-    /// The folder a path lies in, and its name there.
+    /// Returns the directory that contains `path`, and the name within it.
     fn find_parent(&self, path: &Path) -> io::Result<(Inode, String)> {
         let name = path.file_name().and_then(|name| name.to_str());
         let name = name.ok_or_else(|| refused(io::ErrorKind::InvalidFilename, path))?;
@@ -345,7 +347,7 @@ impl State {
     fn folder_mut(&mut self, inode: Inode) -> &mut Folder {
         match self.nodes.get_mut(&inode) {
             Some(Node::Folder(folder)) => folder,
-            _ => unreachable!("the caller found a folder at {inode:?} under the same lock"),
+            _ => unreachable!("the caller found a directory at {inode:?} under the same lock"),
         }
     }
 

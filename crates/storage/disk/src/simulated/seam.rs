@@ -1,4 +1,4 @@
-//! The simulated disk behind the seam's traits.
+//! Implements [`Disk`] and [`DiskFile`] for the simulated disk.
 
 use std::hash::Hash;
 use std::io;
@@ -42,7 +42,8 @@ impl Disk for SimDisk {
         self.open_file(&state, inode, path, mode)
     }
 
-    /// Within one folder only: nothing in the product moves a file between folders, and what a crash leaves of that is not modelled.
+    /// Renames within one directory only. Hulse never moves a file between directories, so the effect of a crash on
+    /// such a move is not modelled.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.0.lock();
         state.alive()?;
@@ -133,7 +134,7 @@ struct SimFile {
 }
 
 impl SimFile {
-    /// The rules of direct I/O, as Linux enforces them.
+    /// Enforces the alignment rules of direct I/O, as Linux does.
     fn check_alignment(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         let aligned = offset.is_multiple_of(BLOCK as u64)
             && buf.len().is_multiple_of(BLOCK)
