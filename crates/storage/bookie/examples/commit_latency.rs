@@ -1,8 +1,10 @@
-//! Latency of group commits beside `fio --fdatasync=1` on an already written file, in the same folder and the same run.
+//! Compares the latency of group commits with `fio --fdatasync=1` on a preallocated file, in the same directory and the
+//! same run.
 //!
-//! `cargo run --release -p bookie --example commit_latency -- FOLDER [TURNS]`. Writers of 1 KB each wait for their entry before they send
-//! the next one. They share a thread, as connections share one of a server: 64 threads would mostly measure how long it takes to wake
-//! them. fio writes as many bytes per sync as the commits of that round had. Needs `fio` on the path.
+//! Run `cargo run --release -p bookie --example commit_latency -- FOLDER [TURNS]`; `fio` must be on the path. Each
+//! writer sends 1 KB entries and waits for each acknowledgement. The writers share one thread, as a server's
+//! connections do; 64 threads would mostly measure wake-up latency. fio writes as many bytes per fsync as the commits
+//! of that round did.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a tool for developers")]
 
@@ -18,7 +20,7 @@ use disk::RealDisk;
 
 const ENTRY_BYTES: usize = 1024;
 
-/// Hands over all that a commit answered at once.
+/// Forwards all results of a commit as one message.
 struct Answers(Sender<Vec<AddDone>>);
 
 impl AddSink for Answers {
@@ -37,7 +39,8 @@ fn main() {
     fill(&bookie);
     println!("writers | bookie p50 p99 us | entries/s | bytes/sync | fio p50 p99 us | p50 -fio us, ratio | p99 ratio");
     for writers in [1, 8, 64] {
-        // Short turns, so that what else the disk has to do meets both; the median of the turns counts.
+        // Alternate in short rounds, so that other disk activity affects both sides. The median of the rounds is
+        // reported.
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         let (mut entries, mut bytes) = (0, 0);
         for turn in 0..turns {
@@ -84,7 +87,7 @@ fn medians(turns: &[(f64, f64)]) -> (f64, f64) {
     (median(turns.iter().map(|turn| turn.0).collect()), median(turns.iter().map(|turn| turn.1).collect()))
 }
 
-/// Writes two segments and frees them, so that what is measured goes to written blocks.
+/// Writes two segments and frees them, so that the measured commits overwrite allocated blocks.
 fn fill(bookie: &Bookie) {
     let (sender, receiver) = channel();
     let sink: Arc<dyn AddSink> = Arc::new(Answers(sender));
@@ -93,13 +96,13 @@ fn fill(bookie: &Bookie) {
         receiver.recv().unwrap();
     }
     bookie.delete(LedgerId(1)).unwrap();
-    // The deletion is answered before what it frees is free.
+    // The deletion is acknowledged before its segments are freed.
     while bookie.stats().free_segments < 2 {
         std::thread::yield_now();
     }
 }
 
-/// Latencies of the adds of so many writers, each with a ledger of its own.
+/// Returns the add latencies of `writers` writers, each with its own ledger.
 fn adds(bookie: &Bookie, writers: i64, time: Duration, first_ledger: i64) -> Vec<Duration> {
     let (sender, receiver) = channel();
     let sink: Arc<dyn AddSink> = Arc::new(Answers(sender));
@@ -114,7 +117,7 @@ fn adds(bookie: &Bookie, writers: i64, time: Duration, first_ledger: i64) -> Vec
         let now = Instant::now();
         let mut next = Vec::with_capacity(done.len());
         for AddDone { ledger, entry, result, .. } in done {
-            result.expect("the disk takes it");
+            result.expect("the add succeeds");
             let sent = &mut sent[(ledger.0 - first_ledger) as usize];
             latencies.push(now - *sent);
             *sent = now;
@@ -164,7 +167,7 @@ fn fio(folder: &Path, bytes: u64) -> (f64, f64) {
     let job = &report["jobs"][0];
     let percentile = |of: &serde_json::Value, share: &str| of["percentile"][share].as_f64().unwrap() / 1000.0;
     let (write, sync) = (&job["write"]["clat_ns"], &job["sync"]["lat_ns"]);
-    // Both in one I/O: the slow ones of the two hardly ever meet.
+    // Combine write and fsync into one latency. A slow write and a slow fsync rarely coincide.
     let p50 = percentile(write, "50.000000") + percentile(sync, "50.000000");
     let p99 = percentile(write, "50.000000") + percentile(sync, "99.000000");
     (p50, p99)

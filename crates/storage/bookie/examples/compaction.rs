@@ -1,7 +1,8 @@
-//! What compaction costs and brings, in one folder: bytes written for trimmed data, reclaim rate, add latency beside it, and catch-up reads of
-//! interleaved ledgers before and after sorting.
+//! Measures the costs and benefits of compaction in one directory: write amplification for trimmed data, the reclaim
+//! rate, add latency during compaction, and catch-up reads of interleaved ledgers before and after sorting.
 //!
-//! `cargo run --release -p bookie --example compaction -- FOLDER [MEGABYTES]`. Reads go around the page cache or meet pages never cached.
+//! Run `cargo run --release -p bookie --example compaction -- FOLDER [MEGABYTES]`. Reads either bypass the page cache
+//! or hit pages that were never cached.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a tool for developers")]
 
@@ -21,7 +22,7 @@ struct Count(Sender<usize>);
 
 impl AddSink for Count {
     fn added(&self, done: Vec<AddDone>) {
-        assert!(done.iter().all(|one| one.result.is_ok()), "the disk takes it");
+        assert!(done.iter().all(|one| one.result.is_ok()), "the adds succeed");
         let _ = self.0.send(done.len());
     }
 }
@@ -69,7 +70,7 @@ fn op(ledger: i64, entry: i64) -> AddOp {
     }
 }
 
-/// Adds, a few megabytes at a time.
+/// Adds the entries, a few megabytes at a time.
 fn add(bookie: &Bookie, ops: impl Iterator<Item = AddOp>) {
     let (sender, receiver) = channel();
     let sink: Arc<dyn AddSink> = Arc::new(Count(sender));
@@ -93,7 +94,7 @@ fn wait(bookie: &Bookie, what: &str, until: impl Fn(&Bookie) -> bool) -> Duratio
     began.elapsed()
 }
 
-/// Ledgers of 64 MB that are deleted when three newer ones are there; compaction as by default.
+/// Writes 64 MB ledgers and deletes each once three newer ones exist, with default compaction settings.
 fn trimmed(folder: &Path, megabytes: i64) {
     let bookie = open(folder, CompactionConfig::default(), true);
     for ledger in 0..(megabytes / 64).max(6) {
@@ -108,14 +109,14 @@ fn trimmed(folder: &Path, megabytes: i64) {
     bookie.close();
 }
 
-/// Ledgers that take turns, entry by entry.
+/// Writes ledgers that are interleaved entry by entry.
 fn strewn(folder: &Path, megabytes: i64) {
     let bookie = open(folder, off(), true);
     let entries = megabytes * 1024 / LEDGERS;
     add(&bookie, (0..entries).flat_map(|entry| (0..LEDGERS).map(move |ledger| op(ledger, entry))));
     let alone = LEDGERS;
     add(&bookie, (0..100 << 10).map(|entry| op(alone, entry)));
-    // So that the last strewn segment is sealed.
+    // The ledger written alone also ensures that the last interleaved segment is sealed.
     println!("catch-up reads, one ledger that was alone: {:.0} MB/s", read(&bookie, alone, 100 << 10, 1 << 20));
     let some = |from: i64| (from..LEDGERS).step_by(97);
     let speed = |from: i64| {
@@ -144,7 +145,7 @@ fn strewn(folder: &Path, megabytes: i64) {
     };
     println!("catch-up reads, interleaved ledgers, sorted: {:.0} MB/s", speed(2, 1 << 20));
     println!("catch-up reads, interleaved ledgers, sorted, entry by entry: {:.0} MB/s", speed(3, 1));
-    // Neighbours in the order of ledgers lie side by side.
+    // Ledgers with consecutive ids are now adjacent on disk.
     let (mut bytes, began) = (0.0, Instant::now());
     for ledger in 4000..5000 {
         bytes += read_all(&bookie, ledger, entries, 1 << 20);
@@ -172,7 +173,7 @@ fn read_all(bookie: &Bookie, ledger: i64, entries: i64, max_bytes: usize) -> f64
     bytes
 }
 
-/// Half of what is interleaved dies; adds go on while the rest is merged.
+/// Deletes most of the interleaved ledgers, and keeps adding while the rest are merged.
 fn reclaim(folder: &Path, megabytes: i64) {
     for (name, rate, is_forced) in [
         ("no compaction", CompactionRate::Unlimited, false),

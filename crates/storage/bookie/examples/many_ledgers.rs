@@ -1,7 +1,8 @@
-//! What a backlog costs that is strewn over many ledgers and segments: memory, time to open it, time to read one ledger.
+//! Measures the cost of a backlog that is spread over many ledgers and segments: memory, time to open the log, and time
+//! to read one ledger.
 //!
-//! `cargo run --release -p bookie --example many_ledgers -- FOLDER [LEDGERS] [SEGMENTS]`. Segments are just large enough for one small entry
-//! of each ledger, so that there are as many of them as in a far larger log.
+//! Run `cargo run --release -p bookie --example many_ledgers -- FOLDER [LEDGERS] [SEGMENTS]`. Each segment is just
+//! large enough for one small entry of each ledger, so there are as many segments as in a far larger log.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a tool for developers")]
 
@@ -14,14 +15,14 @@ use bookkeeper_proto::{AddDone, AddOp, AddSink, EntryBuf, EntryHeader, EntryId, 
 use disk::{BLOCK, RealDisk};
 
 const ENTRY_BYTES: usize = 100;
-/// With its head and its part of the index.
+/// The size of an entry on disk, with its record head and its share of the index.
 const STORED_BYTES: u64 = 200;
 
 struct Taken;
 
 impl AddSink for Taken {
     fn added(&self, done: Vec<AddDone>) {
-        assert!(done.iter().all(|one| one.result.is_ok()), "the disk takes it");
+        assert!(done.iter().all(|one| one.result.is_ok()), "the adds succeed");
     }
 }
 

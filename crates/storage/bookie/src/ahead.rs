@@ -1,4 +1,4 @@
-//! Entries that were read together with the one that was asked for, because its reader goes through them one by one.
+//! Read-ahead cache for clients that read a ledger sequentially, one entry at a time.
 
 use std::collections::VecDeque;
 
@@ -9,11 +9,11 @@ use rustc_hash::FxHashMap;
 
 use crate::format::SegmentId;
 
-/// Where an entry's record lies: that place never holds another.
+/// The segment and offset of an entry's record. A given position never holds a different record.
 pub(crate) type RecordPlace = (SegmentId, u32);
 
-/// What one reader of a ledger will ask for next, as far as the past tells. Several readers of one ledger disturb each other's guesses,
-/// never their answers: an entry is given out only for the place where it is now.
+/// Predicts and caches the entries that a ledger's reader will request next. Several readers of one ledger spoil each
+/// other's predictions but never get a wrong result: a cached entry is returned only if its position is still current.
 pub(crate) struct ReadAhead {
     limit_bytes: usize,
     tracks: Mutex<Tracks>,
@@ -22,7 +22,7 @@ pub(crate) struct ReadAhead {
 #[derive(Default)]
 struct Tracks {
     of: FxHashMap<LedgerId, Track>,
-    /// Ledgers by the time of their last read from the disk; those that were read again since are in it several times.
+    /// Ledgers in the order of their reads from disk, for eviction. A ledger that was read again appears several times.
     order: VecDeque<(LedgerId, u64)>,
     turn: u64,
     bytes: usize,
@@ -30,24 +30,24 @@ struct Tracks {
 
 struct Track {
     next: EntryId,
-    /// What is read at once; doubles with each read that goes on where the last one ended.
+    /// Bytes to read at once. Doubles with each read that continues where the previous one ended.
     window_bytes: usize,
     entries: VecDeque<(EntryId, RecordPlace, Bytes)>,
     turn: u64,
 }
 
-/// From the first on, such reads go around the page cache.
+/// The initial window. It is large enough that read-ahead bypasses the page cache from the start.
 const FIRST_BYTES: usize = 128 << 10;
 const MOST_BYTES: usize = 1 << 20;
 const MAX_TRACKS: usize = 4096;
 
 impl ReadAhead {
-    /// `limit_bytes`: of entries that wait for their reader; 0 switches it off.
+    /// `limit_bytes` bounds the total size of the cached entries; 0 disables read-ahead.
     pub(crate) fn new(limit_bytes: usize) -> ReadAhead {
         ReadAhead { limit_bytes, tracks: Mutex::default() }
     }
 
-    /// An entry that was read ahead. It is not kept: whoever goes on does not come back.
+    /// Removes and returns an entry that was read ahead. A sequential reader does not ask for it again.
     pub(crate) fn take(&self, ledger: LedgerId, entry: EntryId, place: RecordPlace) -> Option<Bytes> {
         if self.limit_bytes == 0 {
             return None;
@@ -63,7 +63,8 @@ impl ReadAhead {
         Some(bytes)
     }
 
-    /// The entry has to be read from the disk: how many bytes from there on are worth reading, 0 for only itself.
+    /// Records that the entry must be read from disk, and returns how many bytes to read from there on. 0 means only
+    /// the entry itself.
     pub(crate) fn follow(&self, ledger: LedgerId, entry: EntryId) -> usize {
         if self.limit_bytes == 0 {
             return 0;
@@ -86,7 +87,7 @@ impl ReadAhead {
         window_bytes
     }
 
-    /// Keeps what was read behind the entry that was asked for, in order.
+    /// Caches the entries that were read after the requested one. They must be in order.
     pub(crate) fn keep(&self, ledger: LedgerId, entries: impl IntoIterator<Item = (EntryId, RecordPlace, Bytes)>) {
         let tracks = &mut *self.tracks.lock();
         let Some(track) = tracks.of.get_mut(&ledger) else { return };
@@ -136,7 +137,7 @@ mod tests {
         assert_eq!(take(7, 3).map(|bytes| bytes[0]), Some(7));
         assert_eq!(take(6, 3), None, "passed over");
         assert_eq!(ahead.tracks.lock().bytes, 0);
-        assert_eq!(ahead.follow(LEDGER, EntryId(8)) >> 10, 256, "taking goes on, too");
+        assert_eq!(ahead.follow(LEDGER, EntryId(8)) >> 10, 256, "cache hits count as sequential reads too");
     }
 
     #[test]

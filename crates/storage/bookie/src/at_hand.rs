@@ -8,7 +8,7 @@ use crate::state::Candidate;
 use crate::stats::Counters;
 
 impl BookieReader {
-    /// The entry, or the error, that [`BookieReader::read`] would answer with, if that can be told without reading from the disk.
+    /// Returns what [`BookieReader::read`] would return, or `None` if that requires reading from disk.
     pub fn read_at_hand(&self, ledger: LedgerId, entry: EntryId) -> Option<Result<Bytes, BookieError>> {
         let candidates = match self.shared.state.read().candidates(ledger, entry) {
             Ok(candidates) => candidates,

@@ -1,4 +1,4 @@
-//! Aligned blocks of memory for commits and for reads around the page cache, used again once nobody reads them.
+//! Pooled, aligned buffers for commits and direct reads. A buffer is reused once no slice refers to it.
 
 use std::sync::{Arc, Weak};
 
@@ -6,22 +6,23 @@ use bytes::BufMut;
 use disk::BLOCK;
 use parking_lot::Mutex;
 
-/// Memory of blocks that nobody reads any more, for the next ones: a block fresh from the system costs a page fault for each
-/// 4 KiB, a fifth of what a commit costs and a third of what a read costs.
+/// Keeps the memory of dropped blocks for reuse. Fresh memory from the system costs one page fault per 4 KiB, which is
+/// a fifth of the cost of a commit and a third of the cost of a read.
 #[derive(Debug, Default)]
 pub(crate) struct BlockPool {
     spare: Mutex<Vec<Vec<u8>>>,
 }
 
-/// Smaller blocks come from the allocator without a fault, larger ones are rare.
+/// The sizes that are pooled. The allocator provides smaller blocks without page faults, and larger ones are rare.
 const POOLED_BYTES: std::ops::RangeInclusive<usize> = 128 << 10..=2 << 20;
 /// Capacities are multiples of this, so that blocks of about the same size fit into each other's memory.
 const CAPACITY_STEP_BYTES: usize = 128 << 10;
-/// Blocks that are kept; some MiB in all.
+/// The maximum number of pooled blocks, a few MiB in total.
 const MAX_SPARE: usize = 8;
 
 impl BlockPool {
-    /// A vector with room for so many bytes, and at most half as many again; what it holds is of no meaning.
+    /// Returns a vector with a capacity of at least `bytes` and at most about half as much again. Its content is
+    /// arbitrary.
     fn take(&self, bytes: usize) -> Vec<u8> {
         if !POOLED_BYTES.contains(&bytes) {
             return Vec::with_capacity(bytes);
@@ -40,16 +41,16 @@ impl BlockPool {
         }
         let mut spare = self.spare.lock();
         if spare.len() == MAX_SPARE {
-            // The oldest goes, so that sizes follow the load.
+            // Evict the oldest block, so that the pooled sizes follow the load.
             spare.remove(0);
         }
         spare.push(bytes);
     }
 }
 
-/// Bytes at an aligned address. Their memory goes back to the pool with the last slice of them.
+/// A buffer at an aligned address. Its memory returns to the pool when the last slice of it is dropped.
 ///
-/// Invariant: `bytes` never grows beyond its first capacity, so that its address, and with it the alignment, stays.
+/// Invariant: `bytes` never grows beyond its initial capacity, so its address and alignment do not change.
 #[derive(Debug)]
 pub(crate) struct Block {
     bytes: Vec<u8>,
@@ -68,12 +69,12 @@ impl Block {
         Block { bytes, start, pool: Arc::downgrade(pool) }
     }
 
-    /// A block of so many bytes to be read into; what it holds is of no meaning.
+    /// Returns a block of `len` bytes to read into. Its content is arbitrary.
     pub(crate) fn to_fill(len: usize, pool: &Arc<BlockPool>) -> Block {
         let mut bytes = pool.take(len + BLOCK);
         let start = bytes.as_ptr().align_offset(BLOCK);
         assert!(start < BLOCK, "a byte pointer can always be aligned");
-        // Only what was never used is set to zero: most blocks are used again.
+        // Only memory that was never used is zeroed; most blocks are reused.
         bytes.resize(start + len, 0);
         Block { bytes, start, pool: Arc::downgrade(pool) }
     }
@@ -82,17 +83,17 @@ impl Block {
         self.bytes.len() - self.start
     }
 
-    /// Appends; the caller sees to the capacity.
+    /// Appends bytes. The caller must stay within the capacity.
     pub(crate) fn put_slice(&mut self, bytes: &[u8]) {
         self.bytes.put_slice(bytes);
     }
 
-    /// Appends what `write` appends; the caller sees to the capacity.
+    /// Lets `write` append to the buffer. The caller must stay within the capacity.
     pub(crate) fn put_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.bytes);
     }
 
-    /// Cuts off or appends zeros; the caller sees to the capacity.
+    /// Truncates the block or pads it with zeros. The caller must stay within the capacity.
     pub(crate) fn resize(&mut self, len: usize) {
         self.bytes.resize(self.start + len, 0);
     }

@@ -9,7 +9,7 @@ use crate::block::{Block, BlockPool};
 use crate::damage::Trail;
 use crate::format::{COMMIT_HEADER_LEN, CommitHeader, Kind, LedgerHash, RECORD_HEAD_LEN, RecordHead, Stamp, round_up};
 
-/// A commit that changes nothing. That it was begun proves that the one before it was durable.
+/// Builds a commit that changes nothing. Its presence on disk proves that the previous commit was durable.
 pub(crate) fn empty(stamp: Stamp, sequence: u64, mut trail: Trail, pool: &Arc<BlockPool>) -> Bytes {
     let trail = trail.encode(sequence, 0);
     let mut buffer = CommitBuffer::new(stamp, 0, RECORD_HEAD_LEN + trail.len(), pool);
@@ -17,7 +17,7 @@ pub(crate) fn empty(stamp: Stamp, sequence: u64, mut trail: Trail, pool: &Arc<Bl
     buffer.finish(sequence)
 }
 
-/// A commit in the making.
+/// A commit that is being built.
 #[derive(Debug)]
 pub(crate) struct CommitBuffer {
     buffer: Block,
@@ -25,12 +25,12 @@ pub(crate) struct CommitBuffer {
     stamp: Stamp,
     mark: u8,
     records: u32,
-    /// Checksum of the record heads so far; its seed is the stamp's.
+    /// The checksum of the record heads so far, seeded by the segment's stamp.
     heads: Option<u32>,
 }
 
 impl CommitBuffer {
-    /// For records of `record_bytes` altogether, heads included; `mark` goes into every head.
+    /// Creates a buffer for records totalling `record_bytes`, heads included. `mark` is written into every record head.
     pub(crate) fn new(stamp: Stamp, mark: u8, record_bytes: usize, pool: &Arc<BlockPool>) -> CommitBuffer {
         let capacity = round_up((COMMIT_HEADER_LEN + record_bytes) as u64) as usize;
         let mut buffer = Block::with_capacity(capacity, pool);
@@ -38,7 +38,7 @@ impl CommitBuffer {
         CommitBuffer { buffer, capacity, stamp, mark, records: 0, heads: None }
     }
 
-    /// Length so far, which is where the next record begins, counted from the commit's start.
+    /// The length so far, which is the offset of the next record from the start of the commit.
     pub(crate) fn len(&self) -> usize {
         self.buffer.len()
     }
@@ -66,10 +66,10 @@ impl CommitBuffer {
         });
         let before = self.len();
         self.buffer.put_with(|bytes| entry.write_to(bytes));
-        assert_eq!(self.len() - before, len, "an entry writes as many bytes as it says");
+        assert_eq!(self.len() - before, len, "an entry writes exactly `len()` bytes");
     }
 
-    /// An entry whose body is known to have this checksum.
+    /// Appends an entry whose body is already known to have the checksum `body_crc`.
     pub(crate) fn push_copy(&mut self, ledger: LedgerId, body: &[u8], body_crc: u32, recovery: bool) {
         assert!(
             self.len() + RECORD_HEAD_LEN + body.len() <= self.capacity,
@@ -103,7 +103,7 @@ impl CommitBuffer {
         self.buffer.put_slice(body);
     }
 
-    /// The finished commit, padded to the block, at an aligned address.
+    /// Returns the finished commit, padded to a whole block, at an aligned address.
     pub(crate) fn finish(mut self, sequence: u64) -> Bytes {
         let len = self.len();
         let heads = self.heads.unwrap_or_else(|| self.stamp.checksum(&[]));

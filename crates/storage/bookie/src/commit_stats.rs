@@ -1,4 +1,4 @@
-//! How long commits take and what they hold, for metrics. Recorded by whoever has the log.
+//! Metrics on the latency and size of commits. They are recorded by the thread that currently owns the log.
 
 use std::time::Duration;
 
@@ -31,25 +31,27 @@ impl CommitCounters {
     }
 }
 
-/// The commits of one log since it was opened. Times in microseconds; the names in parentheses are those of the original's metrics.
+/// Statistics on the commits of one log since it was opened. Times are in microseconds. The names in parentheses are
+/// BookKeeper's metrics.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CommitStats {
-    /// Of each request, from when it was posted to when its commit began (`JOURNAL_QUEUE_LATENCY`).
+    /// Time from posting a request to the start of its commit (`JOURNAL_QUEUE_LATENCY`).
     pub queue_us: Distribution,
-    /// Of each request, from when it was posted to when it was answered (`JOURNAL_ADD_ENTRY`).
+    /// Time from posting a request to its response (`JOURNAL_ADD_ENTRY`).
     pub answer_us: Distribution,
-    /// Of each commit's write (`JOURNAL_FLUSH_LATENCY`).
+    /// Duration of each commit's write (`JOURNAL_FLUSH_LATENCY`).
     pub write_us: Distribution,
-    /// Of each commit's sync (`JOURNAL_SYNC`).
+    /// Duration of each commit's fsync (`JOURNAL_SYNC`).
     pub sync_us: Distribution,
-    /// Of each segment that was begun (`JOURNAL_CREATION_LATENCY`).
+    /// Time to create each segment (`JOURNAL_CREATION_LATENCY`).
     pub segment_us: Distribution,
     /// Entries in each commit (`JOURNAL_FORCE_WRITE_BATCH_ENTRIES`).
     pub batch_entries: Distribution,
     /// Bytes of each commit as written, padding included (`JOURNAL_FORCE_WRITE_BATCH_BYTES`).
     pub batch_bytes: Distribution,
-    /// Requests that waited when a commit took its share, those of the commit included. Now: [`Stats::queue_requests`](crate::Stats)
-    /// (`JOURNAL_QUEUE_SIZE`) and [`Stats::queue_bytes`](crate::Stats) (`JOURNAL_MEMORY_USED`).
+    /// Queue length each time a commit took its requests, those requests included. The current values are
+    /// [`Stats::queue_requests`](crate::Stats) (`JOURNAL_QUEUE_SIZE`) and [`Stats::queue_bytes`](crate::Stats)
+    /// (`JOURNAL_MEMORY_USED`).
     pub queue_requests: Distribution,
 }
 
@@ -57,5 +59,5 @@ pub(crate) fn micros(duration: Duration) -> u64 {
     duration.as_micros() as u64
 }
 
-/// The time since some moment. The core reads no clock of its own.
+/// Returns the time since an arbitrary fixed moment. The state machine reads no clock itself.
 pub(crate) type Clock = Box<dyn Fn() -> Duration + Send>;

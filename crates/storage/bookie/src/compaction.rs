@@ -1,14 +1,23 @@
-//! Moves live data out of segments that are mostly dead, or strewn, into sorted segments; then the segments can be freed.
+//! Moves live entries out of mostly dead or heavily interleaved segments into sorted segments, so that the old segments
+//! can be freed.
 //!
-//! One merge: some sealed segments are chosen (`choice.rs`) and marked, so that they are not freed meanwhile; their live entries are written,
-//! by ledger and entry, into a file of the sorted tier, synced and read back (`merge.rs`); the file gets its name, durably: from now on a
-//! restart finds the entries there; readers move over, ledger by ledger (`switch.rs`); the log's own thread announces the new segment and
-//! frees the old ones in one commit (`core/segments.rs`). Whatever stops that in the middle leaves an unfinished file, which the next start
-//! removes, or both copies, of which the older is freed.
+//! One merge has these steps:
+//! 1. Some sealed segments are chosen as sources (`choice.rs`) and marked, so that they are not freed meanwhile.
+//! 2. Their live entries are written to a file in the sorted tier, ordered by ledger and entry. The file is fsynced and
+//!    read back (`merge.rs`).
+//! 3. The file is durably renamed to its final name. From now on a restart finds the entries there.
+//! 4. Reads switch to the new segment, ledger by ledger (`switch.rs`).
+//! 5. The log thread records the new segment and frees the old ones in one commit (`state_machine/segments.rs`).
 //!
-//! **Invariant:** a segment is freed only after the sorted one that replaces it is durable, name included, and known to the log.
-//! **Invariant:** of two segments with the same entry, the one with the higher [`Segment::age`](crate::state::Segment) has the newer one.
-//! A sorted segment takes over the highest age of its sources, and leaves out what a segment between its sources has a newer one of.
+//! An interrupted merge leaves either an unfinished file, which the next start removes, or both copies, of which the
+//! older is freed.
+//!
+//! **Invariant:** a segment is freed only after the sorted segment that replaces it is durable, directory entry
+//! included, and recorded in the log.
+//!
+//! **Invariant:** if two segments hold the same entry, the one with the higher [`Segment::age`](crate::state::Segment)
+//! has the newer version. A sorted segment inherits the highest age of its sources, and omits entries for which a
+//! segment between its sources has a newer version.
 
 mod choice;
 mod config;
@@ -36,37 +45,39 @@ use crate::reader::Shared;
 use crate::state::{Index, LogState, Role, Segment, Tier};
 use crate::stats::Counters;
 
-/// Makes the sorted tier's folder durable in its parent before anything in it is relied on.
+/// Makes the sorted tier's directory durable in its parent before anything in it is relied on.
 pub const SYNC_SORTED_FOLDER: SyncPoint = SyncPoint("sorted-folder");
-/// Makes a sorted segment's content durable before it gets its name.
+/// Makes a sorted segment's content durable before the file gets its final name.
 pub const SYNC_SORTED_CONTENT: SyncPoint = SyncPoint("sorted-content");
-/// Makes a sorted segment's name durable before what it replaces is freed.
+/// Makes a sorted segment's name durable before the segments it replaces are freed.
 pub const SYNC_SORTED_NAME: SyncPoint = SyncPoint("sorted-name");
-/// Makes it durable that a sorted segment is gone before the deletion marks of its ledgers are forgotten.
+/// Makes the removal of a sorted segment durable before the tombstones of its ledgers are dropped.
 pub const SYNC_SORTED_GONE: SyncPoint = SyncPoint("sorted-gone");
 
-/// The time of a step.
+/// The current time, as passed to [`Compactor::step`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CompactionNow {
-    /// Since any moment that stays the same; never goes back.
+    /// Time since an arbitrary fixed moment; never decreases.
     pub monotonic: Duration,
-    /// Milliseconds since 1970, for those who ask when something last happened.
+    /// Milliseconds since the Unix epoch, used only for status reports.
     pub unix_ms: u64,
 }
 
-/// Merges segments, step by step. Synchronous, without threads or clocks, so that the simulator runs it as it is.
+/// Merges segments step by step. It is synchronous and uses no threads or clocks, so the simulator can run it
+/// unchanged.
 pub struct Compactor {
     shared: Arc<Shared>,
     pace: Pace,
     phase: Phase,
     run: Option<Run>,
     due: BTreeMap<CompactionKind, Duration>,
-    /// No merge outside of runs begins before.
+    /// After a failure, no merge outside a minor or major compaction starts before this time.
     retry_at: Duration,
-    /// When crumbs are looked for again.
+    /// When to check again for nearly empty segments.
     sweep_at: Duration,
-    /// When sealed segments of the log were first seen; those that are strewn.
+    /// When each sealed log segment was first seen.
     seen: BTreeMap<SegmentId, Duration>,
+    /// The sealed log segments that are old and interleaved enough to be sorted.
     strewn: BTreeSet<SegmentId>,
 }
 
@@ -74,7 +85,7 @@ enum Phase {
     Idle,
     Merging(Box<Merge>),
     Switching(Box<Switch>),
-    /// A sorted segment may be durable or not; only a restart can tell.
+    /// It is unknown whether the last sorted segment is durable. Only a restart can resolve that.
     Stopped,
 }
 
@@ -84,25 +95,25 @@ struct Run {
     threshold: f64,
     began: Duration,
     max_time: Option<Duration>,
-    /// Segments from here on came later: the run is about those before.
+    /// Segments with this id or a higher one were created after the run began and are not part of it.
     end: SegmentId,
 }
 
-/// How long nothing is tried after a failure, and how often is looked whether what was freed is gone.
+/// The pause after a failure, and the interval between checks that superseded segments have been freed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often is looked whether a deletion is durable.
+/// The interval between checks that a tombstone has become durable.
 const LOG_INTERVAL: Duration = Duration::from_millis(10);
-/// The longest time between two looks at what there is to do.
+/// The longest interval between two checks for work.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
-/// A segment of which less lives is merged without waiting for minor compaction. Cursors leave a few records in every one, long
-/// after its messages are gone.
+/// A segment whose live fraction is below this is merged without waiting for minor compaction. Cursors leave a few live
+/// records in every segment long after its messages are deleted.
 const CRUMBS: f64 = 0.01;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// What one entry costs in memory besides its bytes while it is merged.
+/// Memory overhead of one entry while it is being merged, in addition to its content, in bytes.
 const PICK_BYTES: usize = 64;
-/// What an entry costs when it is only known where it is.
+/// Memory used by an entry of which only the location is known, in bytes.
 const PLANNED_BYTES: usize = 32;
-/// How often a merge may read its sources.
+/// How many times a merge may read its source segments.
 const MAX_READS_PER_SOURCE: u64 = 8;
 
 impl Compactor {
@@ -122,8 +133,8 @@ impl Compactor {
         }
     }
 
-    /// Does the next piece of work: about a megabyte is read or written. How long to wait before the next step, unless something is asked for
-    /// meanwhile.
+    /// Does the next unit of work, which reads or writes about a megabyte. Returns how long to wait before the next
+    /// step, unless compaction is requested meanwhile.
     pub fn step(&mut self, now: CompactionNow) -> Duration {
         self.shared.remove_garbage();
         if let Some(wait) = self.pace.wait(now.monotonic) {
@@ -146,11 +157,11 @@ impl Compactor {
         Duration::ZERO
     }
 
-    /// Gives up the merge in work, if there is one. What it has written is removed.
+    /// Abandons the merge in progress, if any, and removes its output.
     pub fn abandon(&mut self) {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Merging(merge) => merge.abandon(),
-            // It is durable: a restart finishes it.
+            // The new segment is already durable, so a restart completes the switch.
             Phase::Switching(_) | Phase::Idle => {}
             Phase::Stopped => self.phase = Phase::Stopped,
         }
@@ -162,8 +173,8 @@ impl Compactor {
 
     /// Decides what to do next.
     fn begin(&mut self, now: CompactionNow) -> Duration {
-        // At any time there are the sources of one merge beside their copy, no more.
-        // What is damaged may have to stay for its states.
+        // Wait until superseded segments are freed, so that the sources of at most one merge exist beside their copy. A
+        // corrupt segment is not waited for, because it may have to stay for its state records.
         let is_on_its_way = |segment: &Segment| segment.role == Role::Superseded && segment.damaged.is_empty();
         if self.shared.state.read().segments.values().any(is_on_its_way) {
             self.shared.compaction.order_collection();
@@ -193,7 +204,7 @@ impl Compactor {
         wait.unwrap_or(LOOK_INTERVAL).min(LOOK_INTERVAL)
     }
 
-    /// Whether a merge of crumbs has begun.
+    /// Starts a merge of nearly empty segments if one is due. Returns whether a merge started.
     fn sweep(&mut self, now: Duration) -> bool {
         let is_due = now >= self.sweep_at && !self.is_held_back(CompactionKind::Minor);
         let Some(minor) = self.config().minor.filter(|_| is_due) else { return false };
@@ -201,7 +212,7 @@ impl Compactor {
         self.start_merge(Want::Crumbs(minor.threshold.min(CRUMBS)), false)
     }
 
-    /// Whether automatic work of this kind must not begin now.
+    /// Whether automatic compaction of this kind must not start now.
     fn is_held_back(&self, kind: CompactionKind) -> bool {
         let is_full = self.shared.counters.read_only.load(std::sync::atomic::Ordering::Relaxed) != 0;
         let status = self.shared.compaction.status();
@@ -221,7 +232,7 @@ impl Compactor {
         for (kind, rewriting) in settings {
             let is_forced = status.is_forced(kind);
             let Some(rewriting) = rewriting else {
-                // Asked for, but switched off: there is no threshold.
+                // A forced compaction of a disabled kind has no threshold, so it ends at once.
                 if is_forced {
                     self.shared.compaction.ended(kind, now.unix_ms);
                 }
@@ -239,7 +250,7 @@ impl Compactor {
                     max_time,
                     end: self.shared.next_id(),
                 });
-                tracing::info!(?kind, threshold = rewriting.threshold, "compaction begins");
+                tracing::info!(?kind, threshold = rewriting.threshold, "compaction started");
                 return;
             }
         }
@@ -250,7 +261,7 @@ impl Compactor {
         self.shared.compaction.ended(run.kind, now.unix_ms);
         let mut done = vec![(run.kind, self.config().minor)];
         if run.kind == CompactionKind::Major {
-            // It did what the minor one would.
+            // A major compaction covers everything that a minor one would do.
             done = vec![(CompactionKind::Major, self.config().major), (CompactionKind::Minor, self.config().minor)];
         }
         for (kind, rewriting) in done {
@@ -262,7 +273,7 @@ impl Compactor {
         tracing::info!(kind = ?run.kind, reclaimed_bytes = status.reclaimed_by_compaction_bytes, "compaction ended");
     }
 
-    /// Chooses segments and begins to merge them. Whether there were any.
+    /// Chooses segments and starts to merge them. Returns whether any were chosen.
     fn start_merge(&mut self, want: Want<'_>, is_lifted: bool) -> bool {
         let mut candidates = self.candidates();
         if let (Want::Below(_), Some(run)) = (want, &self.run) {
@@ -273,7 +284,7 @@ impl Compactor {
             return false;
         }
         self.pace.lift(is_lifted);
-        tracing::debug!(sources = chosen.len(), ?want, "merge begins");
+        tracing::debug!(sources = chosen.len(), ?want, "segment merge started");
         self.phase = Phase::Merging(Box::new(Merge::begin(self.shared.clone(), &chosen)));
         true
     }
@@ -282,10 +293,10 @@ impl Compactor {
         let BookieConfig { reserve_bytes, segment_bytes, .. } = self.shared.config;
         let config = self.config();
         let is_forced = self.run.as_ref().is_some_and(|run| self.shared.compaction.status().is_forced(run.kind));
-        // What is left of the reserve is enough for fences, deletions and the metadata of this node.
+        // The rest of the reserve is enough for fences, deletions and this node's metadata.
         let kept = if config.when_full || is_forced { reserve_bytes / 2 } else { reserve_bytes };
         let available = self.shared.sorted_disk.available_bytes().unwrap_or(0);
-        // One ledger may have all of them.
+        // In the worst case, all entries belong to one ledger.
         let entries = (config.memory_bytes / 4 / PLANNED_BYTES) as u64;
         Limits {
             batch_bytes: self.batch_bytes(),
@@ -320,7 +331,7 @@ impl Compactor {
         }
     }
 
-    /// Sorts strewn segments once they are enough to make runs much longer.
+    /// Sorts interleaved segments once there are enough of them to make each ledger's runs much longer.
     fn merge_strewn(&mut self) -> bool {
         let live_bytes =
             |id: &SegmentId| self.shared.state.read().segments.get(id).map_or(0, |segment| segment.live_bytes);
@@ -338,7 +349,7 @@ impl Compactor {
             Ok(Some(merged)) => self.phase = Phase::Switching(Box::new(Switch::new(merged))),
             Err(error) => {
                 if matches!(error, MergeError::Unnamed { .. }) {
-                    // Marks of deletion stay as long as that file may come back.
+                    // Tombstones must be kept as long as that file may reappear after a restart.
                     merge.mention_for_ever();
                     self.phase = Phase::Stopped;
                 }
@@ -358,12 +369,12 @@ impl Compactor {
         let chain = std::error::Error::source(error).map(|source| format!(": {source}")).unwrap_or_default();
         match error {
             MergeError::Source { .. } => {
-                tracing::error!("{error}{chain}: it is left as it is, other segments are compacted");
+                tracing::error!("{error}{chain}: compaction skips this segment and continues with the others");
             }
             MergeError::Unnamed { .. } => {
-                tracing::error!("{error}{chain}: compaction stops until the next start; nothing is lost");
+                tracing::error!("{error}{chain}: compaction is disabled until the next restart; no data is lost");
             }
-            MergeError::Output { .. } => tracing::warn!("{error}{chain}: compaction is tried again later"),
+            MergeError::Output { .. } => tracing::warn!("{error}{chain}: compaction will be retried later"),
         }
         self.shared.compaction.note(|status| {
             status.failures += 1;
@@ -404,7 +415,7 @@ impl std::fmt::Debug for Compactor {
 fn is_candidate(segment: &Segment) -> bool {
     let is_sealed = match segment.index {
         Index::Sealed(_) => true,
-        // In the log that may be the one that takes commits.
+        // An unsealed log segment may be the active one.
         Index::Open(_) => segment.tier == Tier::Sorted,
     };
     is_sealed && segment.role == Role::Normal && segment.damaged.is_empty()
@@ -413,7 +424,7 @@ fn is_candidate(segment: &Segment) -> bool {
 fn candidate(segment: &Segment) -> Candidate {
     let used_bytes = match segment.tier {
         Tier::Log => segment.file_bytes,
-        // Padding and index come back with every rewriting.
+        // Padding and index are not counted: rewriting the segment would produce them again.
         Tier::Sorted => segment.totals.bytes,
     };
     let live_share = segment.live_bytes as f64 / segment.totals.bytes.max(1) as f64;
@@ -427,14 +438,14 @@ fn candidate(segment: &Segment) -> Candidate {
     }
 }
 
-/// The length of the files that a minor compaction would free, less what it would write.
+/// Returns the size of the files that a minor compaction would free, minus what it would write, in bytes.
 pub(crate) fn reclaimable_bytes(state: &LogState, config: &CompactionConfig) -> u64 {
     let Some(Rewriting { threshold, .. }) = config.minor else { return 0 };
     let candidates = state.segments.values().filter(|segment| is_candidate(segment)).map(candidate);
     candidates.map(|candidate| candidate.gain(threshold)).sum()
 }
 
-/// How many bytes a live ledger has in the segment, on average.
+/// Returns the average number of bytes per live ledger in the segment.
 fn mean_run_bytes(state: &LogState, segment: &Segment) -> u64 {
     let is_live = |id: &bookkeeper_proto::LedgerId| state.ledgers.get(id).is_some_and(|ledger| !ledger.deleted);
     let ledgers = segment.ledgers().filter(is_live).count() as u64;
@@ -442,7 +453,7 @@ fn mean_run_bytes(state: &LogState, segment: &Segment) -> u64 {
 }
 
 impl Shared {
-    /// Removes the files of freed segments. What cannot be removed is tried again with the next call.
+    /// Removes the files of freed segments. Files that cannot be removed are retried on the next call.
     pub(crate) fn remove_garbage(&self) {
         let mut removed = Vec::new();
         for item in self.garbage.take() {
@@ -451,7 +462,7 @@ impl Shared {
                 Ok(()) => removed.push(item),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => removed.push(item),
                 Err(error) => {
-                    tracing::warn!(file = item.name, %error, "cannot remove a dead segment");
+                    tracing::warn!(file = item.name, %error, "cannot remove the file of a freed segment; will retry");
                     self.garbage.put_back(item);
                 }
             }
@@ -466,11 +477,11 @@ impl Shared {
             match disk.sync_dir(folder, point) {
                 Ok(()) => {
                     Counters::add(&self.counters.syncs, 1);
-                    // One at a time: commits and reads wait for the lock.
+                    // Take the lock once per segment, because commits and reads wait for it.
                     gone.iter().for_each(|item| self.state.write().segment_is_gone(&item.mentioned));
                 }
                 Err(error) => {
-                    tracing::warn!(folder = %folder.display(), %error, "cannot make the removal of dead segments durable");
+                    tracing::warn!(folder = %folder.display(), %error, "cannot fsync the directory after removing freed segments; will retry");
                     gone.into_iter().for_each(|item| self.garbage.put_back(item));
                 }
             }

@@ -1,41 +1,45 @@
+//! The settings of one log.
+
 use std::path::PathBuf;
 
 use crate::OpenError;
 use crate::compaction::CompactionConfig;
 use crate::damage::Trail;
 
-/// How a bookie keeps its log. [`BookieConfig::default`] is right for production; tests use small numbers.
+/// The settings of a bookie's log. [`BookieConfig::default`] suits production; tests use small values.
 #[derive(Clone, Debug)]
 pub struct BookieConfig {
-    /// The log's folder, relative to the disk's root. One level; its parent must exist.
+    /// The log's directory, relative to the disk's root. Only the last component is created; its parent must exist.
     pub folder: PathBuf,
-    /// The folder of what compaction writes, relative to the root of the disk for that. One level; its parent must exist.
+    /// The sorted tier's directory, relative to the root of that tier's disk. Only the last component is created; its
+    /// parent must exist.
     pub sorted_folder: PathBuf,
-    /// Length of a new segment's file in bytes, a multiple of the block. Existing segments keep theirs.
+    /// The size of a new segment file in bytes, a multiple of the block size. Existing segments keep their size.
     pub segment_bytes: u64,
     /// A commit takes no further request once it is this long, in bytes. A single entry may be longer.
     pub commit_bytes: usize,
-    /// Bytes of entries that may wait for the log thread; an add beyond is refused.
+    /// The maximum bytes of entries queued for the log thread. Further adds are refused.
     pub queue_bytes: usize,
-    /// Requests that may wait for the log thread; an add beyond is refused.
+    /// The maximum number of requests queued for the log thread. Further adds are refused.
     pub queue_requests: usize,
-    /// Whether [`Bookie::add_all_at_leisure`](crate::Bookie::add_all_at_leisure) may commit on its caller's thread.
+    /// Whether [`Bookie::add_all_maybe_inline`](crate::Bookie::add_all_maybe_inline) may commit on its caller's thread.
     pub lends_log: bool,
-    /// Bytes of commit blocks kept in memory for reads of fresh entries, while there are such reads.
+    /// Bytes of recent commits kept in memory for tailing reads, as long as such reads occur.
     pub recent_bytes: usize,
     /// Bytes of index tables of sealed segments kept in memory for reads of old entries.
     pub index_cache_bytes: usize,
-    /// Bytes kept for readers that catch up: half of them entries read ahead for those that ask for one after the other, half stretches
-    /// of the log that readers of several ledgers share; 0: none are.
+    /// Cache size for catch-up reads, in bytes; 0 disables it. Half holds entries read ahead for sequential readers,
+    /// and half holds spans of the log that readers of interleaved ledgers share.
     pub read_ahead_bytes: usize,
-    /// Entries are refused while less than this is free on the disk; the rest is for fences and deletions.
+    /// Entries are refused while the disk has fewer free bytes than this. The reserve is for fences and deletions.
     pub reserve_bytes: u64,
-    /// Dead segments kept for reuse; further ones are removed, unless [more are expected to be needed](crate::BookieCore::expect).
+    /// The number of dead segments kept for reuse. Further ones are removed, unless [more are expected to be
+    /// needed](crate::BookieStateMachine::set_expected_bytes).
     pub pool_segments: usize,
-    /// The number that a new log stamps its checksums with; `None` draws one. Only simulations set it.
+    /// The number that seeds the checksums of a new log; `None` picks a random one. Only simulations set it.
     pub log_number: Option<u64>,
-    /// Give up what damaged stretches of the log may have held: entries that are not found elsewhere are then said to be absent,
-    /// and recovery ends ledgers before them. Only an operator can decide that.
+    /// Whether to give up the data in corrupt ranges of the log. Entries that are not found elsewhere are then reported
+    /// as absent, and ledger recovery closes ledgers before them. Only an operator can make this decision.
     pub accept_damage: bool,
     /// See [`CompactionConfig`].
     pub compaction: CompactionConfig,
@@ -81,7 +85,8 @@ impl BookieConfig {
 
     /// The longest entry that fits into a segment of its own, in bytes.
     pub fn max_entry_bytes(&self) -> usize {
-        // Header, footer, commit header and padding, index of one entry and state of one ledger: well below seven blocks.
+        // The header, footer, commit header, padding, one index slot and one ledger state total well under seven
+        // blocks.
         let segment_bytes = usize::try_from(self.segment_bytes).unwrap_or(usize::MAX);
         segment_bytes - 7 * disk::BLOCK - Trail::max_len(segment_bytes)
     }

@@ -1,7 +1,7 @@
-//! The log at one instant, copied to another disk while the log goes on.
+//! Copies a snapshot of the log to another disk while the log keeps running.
 //!
-//! The segments of that instant are *kept*: until one is copied it is neither removed nor recycled, whatever becomes of what it holds. What
-//! is copied opens as the log would after a crash at that instant.
+//! The segments of the snapshot are *pinned*: a segment is neither removed nor recycled until it has been copied, even
+//! if its entries are deleted. The copy opens like the log would after a crash at the time of the snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -23,14 +23,14 @@ pub const SYNC_COPIED_CONTENT: SyncPoint = SyncPoint("copied-content");
 /// Makes the names of copied segments durable.
 pub const SYNC_COPIED_NAMES: SyncPoint = SyncPoint("copied-names");
 
-/// Segments that must not be freed yet, and how many copies are waiting for each.
+/// The segments that must not be freed yet, each with the number of copies that still need it.
 ///
-/// The lock is taken before that of the log's state.
+/// Lock order: this lock is taken before the lock of the log's state.
 #[derive(Default)]
 pub(crate) struct KeptForCopies(Mutex<BTreeMap<SegmentId, u32>>);
 
 impl KeptForCopies {
-    /// While this is locked, none is freed and none is added.
+    /// While the guard is held, no segment is freed and none is pinned.
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<SegmentId, u32>> {
         self.0.lock()
     }
@@ -46,12 +46,12 @@ impl KeptForCopies {
     }
 }
 
-/// The log at one instant, on its way to another disk; see [`BookieReader::copy`].
+/// A copy in progress of a snapshot of the log; see [`BookieReader::copy`].
 pub struct LogCopy {
     shared: Arc<Shared>,
-    /// Oldest first: those die first, too.
+    /// The segments still to copy, oldest first, because the oldest are also the first to become dead.
     parts: VecDeque<Part>,
-    /// The first of the parts, while it is being copied.
+    /// The copy of the first of `parts`, while it is in progress.
     current: Option<FileCopy>,
 }
 
@@ -60,7 +60,7 @@ struct Part {
     tier: Tier,
     name: String,
     stamp: Stamp,
-    /// Where to stop; `None`: at the end of the file.
+    /// Where to stop copying; `None` means at the end of the file.
     end: Option<End>,
 }
 
@@ -72,14 +72,15 @@ struct End {
 }
 
 impl BookieReader {
-    /// Keeps the log as it is now for a copy: with every commit that was ever answered, and none that is still on its way.
+    /// Pins a snapshot of the log for copying. The snapshot contains every commit that was acknowledged and none that
+    /// is still in flight.
     pub fn copy(&self) -> LogCopy {
         let mut kept = self.shared.kept_for_copies.lock();
         let state = self.shared.state.read();
         let newest = state.segments.values().rfind(|segment| segment.tier == Tier::Log);
         let newest = newest.map(|segment| segment.stamp.generation);
         let part = |(id, segment): (&SegmentId, &Segment)| {
-            // Behind its last commit there may be one that nobody was told of, or a half of it.
+            // After its last commit, the active segment may hold an unacknowledged or partly written commit.
             let takes_commits = newest == Some(*id) && matches!(segment.index, Index::Open(_));
             Part {
                 id: *id,
@@ -98,15 +99,15 @@ impl BookieReader {
 }
 
 impl LogCopy {
-    /// What is still to be copied, in bytes, without the holes that files are known to have.
+    /// Returns the bytes still to be copied, excluding known holes in the files.
     ///
     /// # Errors
-    /// Those of the disks.
+    /// I/O errors of the disks.
     pub fn bytes(&self) -> io::Result<u64> {
         self.parts.iter().map(|part| part.bytes(&self.shared)).sum()
     }
 
-    /// Whether the log is about to run out of room while this copy keeps segments that it could free.
+    /// Whether the log is about to run out of disk space while this copy pins segments that could otherwise be freed.
     pub fn is_in_the_way(&self) -> bool {
         let wanted = 2 * self.shared.config.reserve_bytes;
         if self.shared.disk.available_bytes().is_ok_and(|available| available >= wanted) {
@@ -117,11 +118,11 @@ impl LogCopy {
         self.parts.iter().any(is_dead)
     }
 
-    /// Copies the next piece to the same place on another disk, a quarter of a megabyte at most; its length in bytes. `None`: the copy is whole and
-    /// durable.
+    /// Copies the next chunk, at most 256 KiB, to the same path on `target` and returns its length in bytes. Returns
+    /// `None` when the copy is complete and durable.
     ///
     /// # Errors
-    /// Those of the disks. The copy is of no use then.
+    /// I/O errors of the disks. The copy is then unusable.
     pub fn step(&mut self, target: &dyn Disk) -> io::Result<Option<u64>> {
         while let Some(part) = self.parts.front() {
             if self.current.is_none() {
@@ -136,7 +137,7 @@ impl LogCopy {
             self.let_go_of_first();
         }
         let [log, sorted] = [Tier::Log, Tier::Sorted].map(|tier| self.shared.tier(tier).1);
-        // There is one from the first start on, whatever is in it.
+        // A log's directory exists from the first start on, even if it is empty.
         target.create_dir(log)?;
         for folder in [log, sorted] {
             match target.sync_dir(folder, SYNC_COPIED_NAMES) {
@@ -183,8 +184,8 @@ impl Part {
         let Some(End { offset, last_sequence }) = self.end else {
             return Ok(FileCopy::new(from, to, file_bytes, file_bytes));
         };
-        // Without it, damage to the copy's last commit would look like a commit that a crash cut short, and what was acknowledged would be
-        // said to be absent.
+        // Write an end marker. Without it, corruption of the copy's last commit would look like a write torn by a
+        // crash, and acknowledged entries would be reported as absent.
         let next = last_sequence + 1;
         let mark = commit::empty(self.stamp, next, Trail::starting_at(next), &Arc::default());
         if offset + mark.len() as u64 + BLOCK as u64 <= file_bytes {

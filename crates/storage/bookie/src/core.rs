@@ -1,4 +1,5 @@
-//! The log's one writer: requests in, commits out. Synchronous, without threads or clocks, so that the simulator runs it as it is.
+//! The log's single writer, which turns requests into commits. It is synchronous and uses no threads or clocks, so the
+//! simulator can run it unchanged.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,60 +27,61 @@ mod segments;
 
 use self::plan::{Plan, Record, Step, answer};
 
-/// The sync after which a commit's requests are answered.
+/// The fsync after which a commit's requests are acknowledged.
 pub const SYNC_COMMIT: SyncPoint = SyncPoint("log-commit");
 /// Makes the header and the length of a new or recycled segment durable before the file gets a segment's name.
 pub const SYNC_SEGMENT_HEADER: SyncPoint = SyncPoint("log-segment-header");
-/// Makes the name of a new segment durable before it takes a commit.
+/// Makes the name of a new segment durable before it receives a commit.
 pub const SYNC_SEGMENT_NAME: SyncPoint = SyncPoint("log-segment-name");
-/// Makes it durable that a file is no longer a segment before it is overwritten.
+/// Makes the rename of a freed segment durable before the file is overwritten.
 pub const SYNC_FREED_NAME: SyncPoint = SyncPoint("log-freed-name");
 
-/// Called once, on the thread of the commit; must not block.
+/// The completion callback of a request. It is called once, on the thread that commits, and must not block.
 pub type Done = Box<dyn FnOnce(Result<(), BookieError>) + Send>;
 
-/// What the log is asked for. Requests about one ledger take effect in the order in which they are posted.
+/// A request to the log. Requests for one ledger take effect in the order in which they are posted.
 pub enum Request {
     Add {
         op: AddOp,
         priority: Priority,
         sink: Arc<dyn AddSink>,
     },
-    /// Answered when the fence is durable; makes an unknown ledger known.
+    /// Fences a ledger, creating it if it is unknown. Completes when the fence is durable.
     Fence {
         ledger: LedgerId,
         key: MasterKey,
         done: Done,
     },
-    /// `blob` as on the wire: ledger id, LAC, digest.
+    /// Stores an explicit LAC. `blob` is in wire format: ledger id, LAC, digest.
     WriteLac {
         ledger: LedgerId,
         key: MasterKey,
         blob: Bytes,
         done: Done,
     },
-    /// Deleting an unknown ledger is no error.
+    /// Deletes a ledger. Deleting an unknown ledger is not an error.
     Delete {
         ledger: LedgerId,
         done: Done,
     },
-    /// Answered when all that was posted about the ledger before is durable or was answered with an error; an unknown ledger is none.
+    /// Completes when all earlier requests for the ledger are durable or have failed. An unknown ledger is not an
+    /// error.
     Force {
         ledger: LedgerId,
         done: Done,
     },
 }
 
-/// Whether an add is taken while a folder's disk is nearly full, see [`Admission`].
+/// Determines whether an add is accepted while a directory's disk is nearly full; see [`Admission`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Priority {
     Normal,
-    /// What keeps data safe: writes of recovery, and what a client says is one.
+    /// Writes that protect data: recovery adds, and adds that the client flags as high priority.
     High,
 }
 
 impl Priority {
-    /// Adds of recovery are urgent, as the original's client sends them.
+    /// Recovery adds have high priority, as BookKeeper's client sends them.
     pub(crate) fn of(op: &AddOp) -> Priority {
         if op.recovery { Priority::High } else { Priority::Normal }
     }
@@ -96,7 +98,7 @@ impl Request {
         }
     }
 
-    /// Answers it with an error, on this thread.
+    /// Fails the request, on the calling thread.
     pub(crate) fn fail(self, error: BookieError) {
         match self {
             Request::Add { op, sink, .. } => {
@@ -116,17 +118,17 @@ impl Request {
         }
     }
 
-    /// Answers a request that needed nothing to be done.
+    /// Completes a request that required no work.
     pub(crate) fn complete(self) {
         match self {
             Request::Delete { done, .. } | Request::Force { done, .. } => done(Ok(())),
             Request::Add { .. } | Request::Fence { .. } | Request::WriteLac { .. } => {
-                unreachable!("these change something, whatever the ledger")
+                unreachable!("these requests always change state")
             }
         }
     }
 
-    /// What it occupies in a queue, in bytes.
+    /// The bytes that the request counts for in a queue.
     pub(crate) fn queue_bytes(&self) -> usize {
         match self {
             Request::Add { op, .. } => 256 + op.bytes.len(),
@@ -135,7 +137,7 @@ impl Request {
         }
     }
 
-    /// An upper bound for the records it may cause.
+    /// An upper bound on the size of the records that the request may produce, in bytes.
     fn record_bytes(&self) -> usize {
         let state = RECORD_HEAD_LEN + STATE_LEN + MAX_LAC_BLOB_LEN;
         match self {
@@ -146,7 +148,7 @@ impl Request {
     }
 }
 
-/// The segment that takes commits.
+/// The write state of the active segment.
 pub(crate) struct Writer {
     pub(crate) stamp: Stamp,
     pub(crate) file: Arc<dyn DiskFile>,
@@ -154,36 +156,36 @@ pub(crate) struct Writer {
     pub(crate) end: u64,
     pub(crate) entries: u64,
     pub(crate) state_bytes: u64,
-    /// Whether its blocks are allocated: then a full disk cannot stop it.
+    /// Whether all blocks of the file are allocated, so that a full disk cannot make a write fail.
     pub(crate) is_written: bool,
-    /// Blocks from `end` up to here were written ahead, or need not be.
+    /// The blocks from `end` up to this offset have been prefilled with zeros, or need no prefilling.
     pub(crate) written_to: u64,
     pub(crate) is_writing_ahead: bool,
-    /// Bytes written since the free space was last looked at.
+    /// Bytes written since the last check of the free disk space.
     pub(crate) unchecked_bytes: u64,
-    /// See [`BookieCore::mark_end`].
+    /// See [`BookieStateMachine::mark_end`].
     pub(crate) is_end_marked: bool,
 }
 
-/// A file that is no segment any more, or not yet.
+/// A file in the reuse pool: a freed segment, or a new file that is not a segment yet.
 pub(crate) struct FreeFile {
     pub(crate) name: String,
-    /// Whether all its blocks are allocated.
+    /// Whether all blocks of the file are allocated.
     pub(crate) is_written: bool,
-    /// Ledgers mentioned in the segment it was, if that may still come back after a crash.
+    /// The ledgers with records in the former segment, as long as a crash could still bring that segment back.
     pub(crate) was: Option<Vec<LedgerId>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Mode {
     Writable,
-    /// No room for entries; fences and deletions as long as they fit.
+    /// There is no disk space for entries. Fences and deletions are accepted as long as they fit.
     Full,
     /// No segment could be opened.
     Failed(Arc<str>),
 }
 
-/// The writer of one log.
+/// The single writer of one log. It decides requests, writes group commits and manages segments.
 pub struct BookieCore {
     pub(crate) shared: Arc<Shared>,
     pub(crate) log: u64,
@@ -191,32 +193,32 @@ pub struct BookieCore {
     pub(crate) next_sequence: u64,
     pub(crate) previous: Option<SegmentId>,
     pub(crate) free: VecDeque<FreeFile>,
-    /// Whether segments that die are kept for reuse: not since the log settled.
+    /// Whether dead segments are kept for reuse. False while the log is idle.
     pub(crate) keeps_free: bool,
-    /// How many of them; see [`BookieCore::expect`].
+    /// How many dead segments to keep; see [`BookieStateMachine::set_expected_bytes`].
     pool_segments: usize,
     pub(crate) may_collect: bool,
-    /// The last round has freed what one may, and left dead segments.
+    /// Whether the last collection reached its work limit and left dead segments.
     has_more_to_free: bool,
-    /// What there was to win when compaction was last asked to hurry.
+    /// The reclaimable bytes at the time that an early minor compaction was last requested.
     hurried_for_bytes: u64,
     pub(crate) trail: Trail,
     mode: Mode,
     spare: Arc<BlockPool>,
-    /// For writing ahead, until the log settles.
+    /// The buffer for prefilling segments, released when the log is idle.
     zeros: Option<AlignedBuf>,
-    /// For statistics only; without one no times are taken.
+    /// Used only for statistics. Without a clock, no latencies are recorded.
     pub(crate) clock: Option<Clock>,
 }
 
-/// What [`BookieCore::tick`] wants next.
+/// When [`BookieStateMachine::tick`] should be called again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Chore {
-    /// Nothing until the next commit.
+    /// Not before the next commit.
     None,
-    /// There is more to do as soon as nothing else is.
+    /// As soon as no requests are waiting.
     Soon,
-    /// Something is worth trying again later.
+    /// After a delay, to retry something.
     Later,
 }
 
@@ -224,15 +226,16 @@ impl BookieCore {
     /// Opens or creates the log and replays its tail.
     ///
     /// # Errors
-    /// See [`OpenError`]. Nothing was written that a second try, or an older or newer program, would stumble over.
+    /// See [`OpenError`]. A failed open writes nothing that would obstruct a second attempt, or an older or newer
+    /// version of Hulse.
     pub fn open(config: BookieConfig, disk: Arc<dyn Disk>) -> Result<(BookieCore, Recovered), OpenError> {
         BookieCore::open_on(config, disk.clone(), disk)
     }
 
-    /// The same with the sorted tier on another disk.
+    /// Like [`BookieStateMachine::open`], with the sorted tier on another disk.
     ///
     /// # Errors
-    /// As [`BookieCore::open`].
+    /// See [`BookieStateMachine::open`].
     pub fn open_on(
         config: BookieConfig,
         disk: Arc<dyn Disk>,
@@ -277,7 +280,8 @@ impl BookieCore {
         }
     }
 
-    /// What moves live data out of segments that are mostly dead. There is one; whoever has it calls [`Compactor::step`], beside the log.
+    /// Creates the compactor, which moves live entries out of mostly dead segments. There must be only one; its owner
+    /// calls [`Compactor::step`] alongside the log.
     pub fn compactor(&self) -> Compactor {
         Compactor::new(self.shared.clone())
     }
@@ -287,8 +291,8 @@ impl BookieCore {
         BookieReader { shared: self.shared.clone() }
     }
 
-    /// Carries out requests, in their order, in as few commits as [`BookieConfig::commit_bytes`] and the segments allow. On return all of
-    /// them are answered; adds with one call per sink and commit.
+    /// Executes the requests in order, in as few commits as [`BookieConfig::commit_bytes`] and the segment size allow.
+    /// All requests have completed on return. Adds are reported with one call per sink and commit.
     pub fn commit(&mut self, requests: impl IntoIterator<Item = Request>) {
         self.commit_only(requests.into_iter().collect());
         if self.wants_collecting() {
@@ -296,7 +300,7 @@ impl BookieCore {
         }
     }
 
-    /// The same, but segments that are dead stay until the next tick.
+    /// Like [`BookieStateMachine::commit`], but dead segments are not freed until the next tick.
     pub(crate) fn commit_only(&mut self, mut requests: VecDeque<Request>) {
         while !requests.is_empty() {
             let plan = self.plan(&mut requests);
@@ -304,7 +308,7 @@ impl BookieCore {
         }
     }
 
-    /// Whether these few need no new segment, and nothing else waits to be done behind them.
+    /// Whether the requests fit into one commit in the active segment, and no other work would be due afterwards.
     pub(crate) fn takes_in_one_commit(&self, requests: &VecDeque<Request>) -> bool {
         let bytes = requests.iter().map(Request::record_bytes).sum();
         !self.is_read_only()
@@ -313,8 +317,8 @@ impl BookieCore {
             && self.fits(&self.shared.state.read(), &Plan::default(), bytes)
     }
 
-    /// Work that can wait: freeing segments, writing blocks ahead, trying again after a full or failing disk. Blocks for about a millisecond,
-    /// or longer if the disk does.
+    /// Does deferred work: freeing segments, prefilling blocks, and retrying after a full or failing disk. Blocks for
+    /// about a millisecond, or longer if the disk is slow.
     pub fn tick(&mut self) -> Chore {
         if self.mode != Mode::Writable {
             self.try_again();
@@ -333,9 +337,10 @@ impl BookieCore {
         self.has_more_to_free || self.wants_write_ahead()
     }
 
-    /// Writes an empty commit behind the last one: it proves that the last one was durable. Without it, damage there looks like a commit
-    /// that a crash cut short, and what was acknowledged would be said to be absent. It needs no sync, since nothing is told of it, and
-    /// the next commit takes its place.
+    /// Writes an end marker: an empty commit after the last one, which proves that the last one was durable. Without
+    /// the marker, corruption of the last commit looks like a write torn by a crash, and acknowledged entries would be
+    /// reported as absent. The marker needs no fsync, because nothing is acknowledged for it, and the next commit
+    /// overwrites it.
     pub fn mark_end(&mut self) {
         let Some(writer) = self.writer.as_mut().filter(|writer| !writer.is_end_marked) else { return };
         writer.is_end_marked = true;
@@ -344,14 +349,14 @@ impl BookieCore {
         if marked_to + BLOCK as u64 > writer.file_bytes {
             return;
         }
-        // Nothing that is written ahead may take its place.
+        // Prefilling must not overwrite the marker.
         writer.written_to = writer.written_to.max(marked_to);
         if let Err(error) = writer.file.write_all_at(&commit, writer.end) {
-            tracing::debug!(%error, "cannot mark the end of the log");
+            tracing::debug!(%error, "cannot write the end marker of the log");
         }
     }
 
-    /// Whether [`BookieCore::mark_end`] would write anything.
+    /// Whether [`BookieStateMachine::mark_end`] would write anything.
     pub fn wants_end_marked(&self) -> bool {
         self.writer.as_ref().is_some_and(|writer| !writer.is_end_marked)
     }
@@ -362,11 +367,11 @@ impl BookieCore {
     }
 
     fn wants_collecting(&self) -> bool {
-        // The order is asked for in any case, so that none is left for later.
+        // `|` rather than `||`: the request is always consumed, so that none is left for later.
         self.shared.compaction.take_collect_order() | self.may_collect
     }
 
-    /// Writes the planned commit and answers its requests.
+    /// Writes the planned commit and completes its requests. Returns whether the commit is durable.
     fn carry_out(&mut self, mut plan: Plan) -> bool {
         let written = if plan.records.is_empty() { Ok(None) } else { self.write(&mut plan).map(Some) };
         match &written {
@@ -381,7 +386,8 @@ impl BookieCore {
         is_durable
     }
 
-    /// The states of a failed commit are in memory only. What a commit of unknown outcome mentions may come back after a crash.
+    /// Records that the ledger states of a failed commit exist only in memory. If the commit's outcome is unknown, its
+    /// records may reappear after a crash, so its segment counts as holding them.
     fn unsave(&mut self, plan: &Plan, error: &WriteError) {
         let mut state = self.shared.state.write();
         for record in &plan.records {
@@ -405,7 +411,7 @@ impl BookieCore {
         }
     }
 
-    /// One write, one sync.
+    /// Writes the commit with one write and one fsync.
     fn write(&mut self, plan: &mut Plan) -> Result<(SegmentId, u64, Bytes), WriteError> {
         let sequence = self.next_sequence;
         let Some(writer) = &mut self.writer else {
@@ -426,7 +432,7 @@ impl BookieCore {
                     if let Some(Step::Added { op, at: found, .. }) = plan.steps.get_mut(*step) {
                         *found = at;
                         buffer.push_entry(op.ledger, &op.bytes, op.recovery);
-                        // Neighbours are mostly of one ledger.
+                        // Consecutive records usually belong to the same ledger.
                         if last_noted != Some(op.ledger) {
                             self.trail.note(op.ledger, sequence);
                             last_noted = Some(op.ledger);
@@ -459,7 +465,7 @@ impl BookieCore {
         }
         match synced {
             Ok(()) => {}
-            // Not all of it was written, so it cannot pass for a commit, and the next one may take its place.
+            // The write was incomplete, so it cannot be mistaken for a commit, and the next commit may overwrite it.
             Err(error) if is_full(&error) && !SyncFailed::is(&error) => {
                 self.set_mode(Mode::Full);
                 return Err(WriteError::NotWritten("the disk is full".into()));
@@ -481,8 +487,9 @@ impl BookieCore {
         Ok((segment, offset, commit))
     }
 
-    /// After a failed write or sync nobody knows what is on the disk behind the last commit, and asking again proves nothing: the
-    /// kernel reports a lost write once. So this segment takes no further commit; the next one begins in another file.
+    /// Abandons the active segment. After a failed write or fsync, the bytes after the last commit are unknown, and a
+    /// retry proves nothing, because the kernel reports a lost write only once. The next commit therefore goes to
+    /// another file.
     fn fail_segment(&mut self, error: &io::Error) -> WriteError {
         Counters::add(&self.shared.counters.write_failures, 1);
         let segment = self.writer.take().map_or(SegmentId(0), |writer| writer.stamp.generation);
@@ -492,7 +499,7 @@ impl BookieCore {
         WriteError::Unknown { segment, file: file.into(), detail: error.to_string().into() }
     }
 
-    /// What is durable becomes visible.
+    /// Makes a durable commit visible to readers.
     fn index(&mut self, plan: &Plan, segment: SegmentId, offset: u64, commit: &Bytes) {
         let mut state = self.shared.state.write();
         let mut entry_bytes = 0;
@@ -506,7 +513,8 @@ impl BookieCore {
                     state.apply_entry(segment, op.ledger, op.entry, lac, location);
                 }
                 Record::State(record) => {
-                    // The record in memory is as new or newer; what the log now holds of it is this.
+                    // The state in memory may be newer than this record. The ledger counts as saved only if the two are
+                    // equal.
                     state.mention(segment, record.ledger);
                     let is_newest = state.ledgers.get(&record.ledger).and_then(|ledger| ledger.record(record.ledger));
                     let is_newest = is_newest.as_ref() == Some(record);
@@ -525,7 +533,7 @@ impl BookieCore {
             found.end = offset + commit.len() as u64;
             found.last_sequence = self.next_sequence - 1;
         }
-        // Nobody reads the others, and there may be thousands that hold a few bytes each.
+        // Commits without entries are never read, and there may be thousands of them with a few bytes each.
         if plan.entries > 0 {
             state.recent.push(segment, offset, commit.clone(), self.shared.config.recent_bytes);
         }
@@ -537,7 +545,7 @@ impl BookieCore {
 
 impl std::fmt::Debug for BookieCore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BookieCore")
+        f.debug_struct("BookieStateMachine")
             .field("next_sequence", &self.next_sequence)
             .field("mode", &self.mode)
             .finish_non_exhaustive()
@@ -561,9 +569,9 @@ impl WriteError {
     }
 }
 
-/// Marks an error of a sync, whose outcome is unknown even if the disk is full.
+/// Wraps an fsync error, after which the outcome is unknown even if the cause is a full disk.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot sync")]
+#[error("fsync failed")]
 struct SyncFailed(#[source] io::Error);
 
 impl SyncFailed {

@@ -1,59 +1,60 @@
-//! Stretches of the log that cannot be told any more, and whose records they may have held.
+//! Corrupt ranges of the log, and the ledgers whose records they may have held.
 //!
-//! Each commit carries a *trail*: the ledgers that the commits before it wrote to. So when a commit is lost, the next whole one
-//! says which ledgers may have lost something, and all others are free of doubt.
+//! Each commit carries a *trail*: a list of the ledgers that the preceding commits wrote to. When a commit is lost, the
+//! next intact commit therefore shows which ledgers may have lost records, and all other ledgers are known to be
+//! unaffected.
 
 use bookkeeper_proto::LedgerId;
 
 use crate::format::LedgerHash;
 use crate::state::NUMBER_KEEPER;
 
-/// A stretch of a segment whose content cannot be told any more.
+/// A range of a segment whose content can no longer be decoded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct DamagedRange {
-    /// In bytes.
+    /// The start of the range in the file, in bytes.
     pub(crate) offset: u64,
-    /// In bytes.
+    /// The length of the range, in bytes.
     pub(crate) len: u64,
     pub(crate) suspects: Suspects,
     pub(crate) content: Content,
 }
 
-/// What a damaged stretch held, as far as a record's head tells.
+/// What a corrupt range held, as far as an intact record head shows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Content {
     Anything,
-    /// One entry, no more and no less.
+    /// Exactly one entry.
     Entry,
-    /// No entry.
+    /// A record that is not an entry.
     State,
 }
 
 impl DamagedRange {
-    /// Nothing is known of what was there.
+    /// Creates a range of unknown content.
     pub(crate) fn unknown(offset: u64, len: u64, suspects: Suspects) -> DamagedRange {
         DamagedRange { offset, len, suspects, content: Content::Anything }
     }
 
-    /// Whether it certainly was an entry of this ledger.
+    /// Whether the range is certain to have held one entry of this ledger.
     pub(crate) fn was_entry_of(&self, ledger: LedgerId) -> bool {
         self.content == Content::Entry
             && matches!(&self.suspects, Suspects::Only(ledgers) if ledgers.as_slice() == [ledger])
     }
 }
 
-/// Whose records a damaged stretch may have held.
+/// The ledgers whose records a corrupt range may have held.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Suspects {
     Anybody,
-    /// Whoever has an id with this hash.
+    /// Any ledger whose id has this hash.
     Like(LedgerHash),
-    /// Sorted.
+    /// Only these ledgers, sorted.
     Only(Vec<LedgerId>),
 }
 
 impl Suspects {
-    /// The operator has given up what was there.
+    /// No ledger, for example because the operator has accepted the loss of the range.
     pub(crate) const NOBODY: Suspects = Suspects::Only(Vec::new());
 
     pub(crate) fn include(&self, ledger: LedgerId) -> bool {
@@ -64,7 +65,7 @@ impl Suspects {
         }
     }
 
-    /// Those among them whose id has this hash.
+    /// Narrows the set to the ledgers whose id has this hash.
     pub(crate) fn like(mut self, hash: LedgerHash) -> Suspects {
         if let Suspects::Only(ledgers) = &mut self {
             ledgers.retain(|ledger| LedgerHash::from(*ledger) == hash);
@@ -73,7 +74,7 @@ impl Suspects {
         Suspects::Like(hash)
     }
 
-    /// This ledger's records are no longer missed by anybody. Whether they were.
+    /// Removes a ledger whose records are no longer needed. Returns whether it was listed.
     pub(crate) fn strike(&mut self, ledger: LedgerId) -> bool {
         let Suspects::Only(ledgers) = self else { return false };
         let before = ledgers.len();
@@ -82,20 +83,20 @@ impl Suspects {
     }
 }
 
-/// The ledgers that the last commits wrote to.
+/// The ledgers that the most recent commits wrote to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Trail {
-    /// Sorted; each once, with the sequence number of the last commit that wrote to it.
+    /// Sorted and unique, each with the sequence number of the last commit that wrote to it.
     ledgers: Vec<(LedgerId, u64)>,
-    /// The same for those that are not among them yet, as they came: some several times.
+    /// Pairs that have not been merged into `ledgers` yet, in arrival order and possibly with duplicates.
     new: Vec<(LedgerId, u64)>,
-    /// Every ledger that a commit from this sequence number on wrote to is in one of the two.
+    /// Every ledger that was written by a commit with this sequence number or a higher one is in `ledgers` or `new`.
     complete_from: u64,
 }
 
-/// A commit that is lost together with more than so many others behind it is not vouched for.
+/// How many commits back a trail reaches. If more consecutive commits are lost, any ledger may be affected.
 const REACH_COMMITS: u64 = 256;
-/// Ledgers that each trail may list; longer commits list more.
+/// The number of ledgers that every trail may list. Longer commits may list more.
 const MIN_LISTED: usize = 32;
 /// Bytes of a commit for each ledger that its trail may list: a trail costs at most 1/64 of a long commit.
 const BYTES_PER_LISTED: usize = 1024;
@@ -103,12 +104,12 @@ const MAX_LISTED: usize = 1024;
 const LISTED_LEN: usize = 16;
 
 impl Trail {
-    /// Of a log whose next commit has this sequence number.
+    /// Creates an empty trail for a log whose next commit has this sequence number.
     pub(crate) fn starting_at(sequence: u64) -> Trail {
         Trail { ledgers: Vec::new(), new: Vec::new(), complete_from: sequence }
     }
 
-    /// The commit with this sequence number, higher than all before, wrote to the ledger.
+    /// Records that the commit `sequence`, which must be the newest so far, wrote to the ledger.
     pub(crate) fn note(&mut self, ledger: LedgerId, sequence: u64) {
         match self.ledgers.binary_search_by_key(&ledger, |(known, _)| *known) {
             Ok(at) => self.ledgers[at].1 = sequence,
@@ -117,7 +118,7 @@ impl Trail {
         }
     }
 
-    /// The longest body of a trail in a commit with so many bytes of other records.
+    /// The maximum length of a trail's body in a commit with `record_bytes` of other records.
     pub(crate) fn max_len(record_bytes: usize) -> usize {
         8 + Self::max_listed(record_bytes) * LISTED_LEN
     }
@@ -126,9 +127,11 @@ impl Trail {
         (record_bytes / BYTES_PER_LISTED).clamp(MIN_LISTED, MAX_LISTED)
     }
 
-    /// The trail for the commit with this sequence number and so many bytes of other records; what does not fit is forgotten.
+    /// Encodes the trail for the commit `sequence`, which has `record_bytes` of other records. The oldest ledgers that
+    /// do not fit are dropped.
     ///
-    /// Little-endian: sequence number from which it is complete u64, then per ledger: id i64, sequence number u64.
+    /// Layout, little-endian: the sequence number from which the trail is complete (u64), then for each ledger its id
+    /// (i64) and sequence number (u64).
     pub(crate) fn encode(&mut self, sequence: u64, record_bytes: usize) -> Vec<u8> {
         self.sort_in();
         let reach = sequence.saturating_sub(REACH_COMMITS);
@@ -146,7 +149,8 @@ impl Trail {
         bytes
     }
 
-    /// For who goes through many commits, between two of them: forgets what no trail would list.
+    /// Drops the ledgers that no trail would list, to bound memory while scanning many commits. Call it only between
+    /// two commits.
     pub(crate) fn forget_surplus(&mut self) {
         if self.ledgers.len() + self.new.len() > 3 * MAX_LISTED {
             self.sort_in();
@@ -159,7 +163,7 @@ impl Trail {
             return;
         }
         self.ledgers.append(&mut self.new);
-        // This sort is quick where most are in order.
+        // The stable sort is fast on input that is mostly sorted.
         self.ledgers.sort_by_key(|(ledger, written)| (*ledger, std::cmp::Reverse(*written)));
         self.ledgers.dedup_by_key(|(ledger, _)| *ledger);
     }
@@ -174,7 +178,7 @@ impl Trail {
         }
     }
 
-    /// `None`: this is not a trail.
+    /// Returns `None` if the bytes are not a trail.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Trail> {
         let (complete_from, listed) = bytes.split_first_chunk()?;
         let (listed, []) = listed.as_chunks::<LISTED_LEN>() else { return None };
@@ -186,7 +190,7 @@ impl Trail {
         Some(trail)
     }
 
-    /// Who wrote to the commits from this sequence number on.
+    /// Returns the ledgers that the commits from this sequence number on wrote to.
     pub(crate) fn suspects_since(&self, sequence: u64) -> Suspects {
         if sequence < self.complete_from {
             return Suspects::Anybody;
@@ -207,7 +211,7 @@ mod tests {
         Suspects::Only(ledgers.iter().copied().map(LedgerId).collect())
     }
 
-    /// What is read from the disk, after one ledger per commit, beginning with commit 1.
+    /// Returns the trail as read back from disk after one commit per ledger, starting with commit 1.
     fn after(ledgers: &[i64], record_bytes: usize) -> Trail {
         let mut trail = Trail::starting_at(1);
         for (i, ledger) in ledgers.iter().enumerate() {
@@ -238,7 +242,7 @@ mod tests {
         assert_eq!(trail.suspects_since(8), Suspects::Anybody);
         assert_eq!(trail.suspects_since(9), only(&many[8..]));
         let longer = after(&many, 40 << 10);
-        assert_eq!(longer.suspects_since(1), only(&many), "a long commit has room for more");
+        assert_eq!(longer.suspects_since(1), only(&many), "a long commit has space for more ledgers");
         let long_ago: Vec<i64> = [1].into_iter().chain([2; 300]).collect();
         let trail = after(&long_ago, 0);
         assert_eq!(trail.suspects_since(45), Suspects::Anybody);

@@ -1,7 +1,9 @@
+//! The errors and the result of opening a log.
+
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why a log cannot be opened. Nothing of it was changed.
+/// Why a log cannot be opened. The log's content is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("cannot use segments of {given} bytes: expected a multiple of 4096 from {least} to {most}")]
@@ -9,12 +11,12 @@ pub enum OpenError {
     #[error("cannot {tried} `{}`", .path.display())]
     Io { tried: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "`{}` has format version {version}, this program reads version {known}: use the {} program that wrote it",
+        "`{}` has format version {version}, but this program reads version {known}: use the {} version of hulse that wrote it",
         .path.display(), if version > known { "newer" } else { "older" }
     )]
     OtherVersion { path: PathBuf, version: u32, known: u32 },
     #[error(
-        "`{}` is not a segment of this log (foreign, renamed, or damaged beyond recognition): move it away if it was put here by mistake, else restore it from a copy",
+        "`{}` is not a segment of this log (it belongs to another log, was renamed, or is too corrupt to identify): move it away if it was put here by mistake, otherwise restore it from a backup",
         .path.display()
     )]
     Foreign { path: PathBuf },
@@ -22,13 +24,13 @@ pub enum OpenError {
     Missing { path: PathBuf },
     #[error("cannot start the log thread")]
     Thread { source: io::Error },
-    /// See [`Bookie::open_if`](crate::Bookie::open_if).
-    #[error("the log is not wanted any more")]
+    /// The caller cancelled the open; see [`Bookie::open_if`](crate::Bookie::open_if).
+    #[error("opening the log was cancelled")]
     NotWanted,
 }
 
 impl OpenError {
-    /// With the paths that an operator finds instead of those on the disk's seam.
+    /// Replaces the disk-relative paths with full paths, for messages to operators.
     pub(crate) fn with_paths(mut self, full: impl Fn(&Path) -> PathBuf) -> OpenError {
         match &mut self {
             OpenError::Io { path, .. }
@@ -41,17 +43,17 @@ impl OpenError {
     }
 }
 
-/// A stretch of a file that is not what was written. Entries in it are answered with an error, those behind it are served.
+/// A corrupt range of a file. Reads of entries in it fail; entries after it are served.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
     pub path: PathBuf,
-    /// In bytes.
+    /// The start of the range in the file, in bytes.
     pub offset: u64,
-    /// In bytes.
+    /// The length of the range, in bytes.
     pub len: u64,
 }
 
-/// What was found when a log was opened. Whoever opened it logs the damage.
+/// What was found when a log was opened. The caller is responsible for logging the corruption.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Recovered {
     pub segments: usize,
@@ -59,10 +61,10 @@ pub struct Recovered {
     pub sorted_segments: usize,
     /// Segments whose commits had to be read because they were not sealed.
     pub scanned_segments: usize,
-    /// Not deleted.
+    /// The number of ledgers that are not deleted.
     pub ledgers: usize,
     pub damage: Vec<Damage>,
-    /// The last commit, if it was begun and is not whole: either a crash cut it short, and nobody was told that it was durable, or it
-    /// was damaged since.
+    /// The last commit, if it is incomplete. Either a crash interrupted its write, in which case it was never
+    /// acknowledged, or it has been corrupted since.
     pub torn: Option<Damage>,
 }

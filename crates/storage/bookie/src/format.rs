@@ -1,4 +1,5 @@
-//! Bytes on the disk. Every integer is little-endian; every block is [`BLOCK`] bytes. Nothing here does I/O.
+//! The on-disk format of the log. Every integer is little-endian; every block is [`BLOCK`] bytes. This module does no
+//! I/O.
 //!
 //! A segment is one file: header block, commits (each starting on a block), index, padding, footer in the last block.
 //!
@@ -43,29 +44,31 @@
 //! | 8 | 4 | CRC-32C of the body, not stamped: an entry brings it along |
 //! | 12 | 4 | stamped checksum of bytes 0..12 |
 //!
-//! The *trail*, the first record of a commit, says whose the records of the commits before it were, and the hash in the head, which of
-//! these a record with a damaged body belonged to. The *mark* tells the records of a commit from those of one that was torn at the same place.
+//! The *trail*, the first record of a commit, lists the ledgers that the preceding commits wrote to. The hash in a
+//! record head shows which of these ledgers a record with a corrupt body belonged to. The *mark* distinguishes the
+//! records of a commit from those of an earlier commit that was torn at the same offset.
 //!
-//! Behind the last commit there may be an empty one, with nothing but its trail: it proves that the last one was durable, and the next
-//! commit takes its place and its sequence number.
+//! The last commit may be followed by an *end marker*: an empty commit that holds only its trail. It proves that the
+//! last commit was durable. The next commit overwrites it and reuses its sequence number.
 //!
-//! A record of *sorted segments* (version 3) names those that are alive since the header was written, see `sorted.rs`. Version 2 had neither
-//! these nor their ranges in the header; it is read, and a segment of it takes no further commit.
+//! A *sorted segments* record (version 3) lists the sorted segments created since the header was written; see
+//! `sorted.rs`. Version 2 had neither these records nor the ranges of sorted segments in the header. Version 2 segments
+//! can be read, but receive no further commits.
 //!
-//! A *stamped* checksum starts from the log's and the segment's numbers, so what a recycled file held before, or what a client
-//! puts into a payload to look like a commit, does not pass for one.
+//! A *stamped* checksum is seeded with the log's number and the segment's generation. Neither the former content of a
+//! recycled file nor a client's payload that imitates a commit can therefore pass as a commit.
 
 use bookkeeper_proto::{LedgerId, MasterKey};
 use bytes::Bytes;
 use disk::BLOCK;
 
 pub(crate) const FORMAT_VERSION: u32 = 3;
-/// The oldest version that is read.
+/// The oldest format version that can be read.
 pub(crate) const OLDEST_VERSION: u32 = 2;
 pub(crate) const COMMIT_HEADER_LEN: usize = 40;
 pub(crate) const RECORD_HEAD_LEN: usize = 16;
 pub(crate) const STATE_LEN: usize = 31;
-/// The longest explicit LAC blob: ledger id, LAC and the longest digest fit many times.
+/// The maximum length of an explicit LAC blob. Ledger id, LAC and the longest digest fit into it many times.
 pub(crate) const MAX_LAC_BLOB_LEN: usize = 1024;
 
 const HEADER_MAGIC: [u8; 8] = *b"HULSELOG";
@@ -84,7 +87,7 @@ impl std::fmt::Display for SegmentId {
     }
 }
 
-/// What the checksums of one segment start from.
+/// The identity of a segment (log number and generation), and the checksum seed derived from it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stamp {
     pub(crate) log: u64,
@@ -118,18 +121,18 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
 /// The first block of a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Header {
-    /// As found; written is always [`FORMAT_VERSION`].
+    /// The version found on disk. Encoding always writes [`FORMAT_VERSION`].
     pub(crate) version: u32,
     pub(crate) log: u64,
     pub(crate) generation: SegmentId,
     pub(crate) first_sequence: u64,
     pub(crate) previous: Option<SegmentId>,
     pub(crate) segment_bytes: u64,
-    /// Segments alive when this one began; `None` if they are in more ranges than fit.
+    /// The segments that existed when this one was created; `None` if their ranges do not fit into the header.
     pub(crate) alive: Option<Alive>,
 }
 
-/// The segments of a log at one time, each list sorted.
+/// The segments of a log at one time, by tier. Each list is sorted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Alive {
     pub(crate) log: Vec<SegmentId>,
@@ -166,7 +169,7 @@ impl Header {
         seal_block(block);
     }
 
-    /// Whether [`Header::encode`] could list what is alive.
+    /// Whether [`Header::encode`] has space to list these segments.
     pub(crate) fn lists(alive: &Alive) -> bool {
         ranges_of(&alive.log).len() + ranges_of(&alive.sorted).len() <= MAX_RANGES
     }
@@ -195,7 +198,7 @@ pub(crate) fn seal_block(block: &mut [u8]) {
     block[12..16].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// The version of a header block with this magic.
+/// Verifies the magic, checksum and version of a header block, and returns the version.
 pub(crate) fn check_block(block: &[u8], magic: &[u8; 8]) -> Result<u32, HeaderError> {
     if block.len() < BLOCK || block[0..8] != *magic {
         return Err(HeaderError::NotALog);
@@ -221,7 +224,7 @@ pub(crate) fn put_ranges(block: &mut [u8], ranges: impl IntoIterator<Item = (u64
     }
 }
 
-/// The ids in some of the ranges of a header block, whose checksum was right.
+/// Returns the ids in the given ranges of a header block whose checksum has been verified.
 pub(crate) fn ids_in(block: &[u8], ranges: std::ops::Range<usize>) -> Vec<SegmentId> {
     let range = |i: usize| u64_at(block, 64 + i * 16)..=u64_at(block, 72 + i * 16);
     ranges.flat_map(range).map(SegmentId).collect()
@@ -262,7 +265,7 @@ impl CommitHeader {
         bytes
     }
 
-    /// `None`: these bytes are not a commit header of this segment.
+    /// Returns `None` if the bytes are not a commit header of this segment.
     pub(crate) fn decode(bytes: &[u8], stamp: &Stamp) -> Option<CommitHeader> {
         let bytes = bytes.get(..COMMIT_HEADER_LEN)?;
         let is_ours = bytes[0..4] == COMMIT_MAGIC
@@ -278,7 +281,7 @@ impl CommitHeader {
     }
 }
 
-/// Two bytes of a ledger id's hash: enough to tell the ledgers of one commit apart, mostly.
+/// A two-byte hash of a ledger id, usually enough to distinguish the ledgers of one commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LedgerHash(u16);
 
@@ -304,7 +307,7 @@ pub(crate) struct RecordHead {
     pub(crate) kind: Kind,
     pub(crate) recovery: bool,
     pub(crate) mark: u8,
-    /// `None`: the record is not about a ledger.
+    /// `None` if the record does not belong to a ledger.
     pub(crate) ledger: Option<LedgerHash>,
     pub(crate) len: u32,
     pub(crate) body_crc: u32,
@@ -323,7 +326,7 @@ impl RecordHead {
         bytes
     }
 
-    /// `None`: these bytes are not a record head of this segment.
+    /// Returns `None` if the bytes are not a record head of this segment.
     pub(crate) fn decode(bytes: &[u8], stamp: &Stamp) -> Option<RecordHead> {
         let bytes = bytes.get(..RECORD_HEAD_LEN)?;
         if u32_at(bytes, 12) != stamp.checksum(&bytes[..12]) {
@@ -349,7 +352,7 @@ impl RecordHead {
     }
 }
 
-/// All that the log knows about a ledger beside its entries. The last one in the log counts.
+/// Everything that the log stores about a ledger other than its entries. The last such record in the log wins.
 ///
 /// | offset | size | field |
 /// |---|---|---|
@@ -370,7 +373,7 @@ pub(crate) struct StateRecord {
 impl StateRecord {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let blob = self.explicit_lac.as_deref().unwrap_or_default();
-        assert!(blob.len() <= MAX_LAC_BLOB_LEN, "checked when it came in");
+        assert!(blob.len() <= MAX_LAC_BLOB_LEN, "the length was checked when the request was accepted");
         let mut bytes = Vec::with_capacity(STATE_LEN + blob.len());
         bytes.extend_from_slice(&self.ledger.0.to_le_bytes());
         bytes.push(u8::from(self.fenced) | u8::from(self.deleted) << 1);
@@ -380,7 +383,7 @@ impl StateRecord {
         bytes
     }
 
-    /// The record and the bytes it took, if they are one.
+    /// Returns the record and its encoded length, or `None` if the bytes are too short.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(StateRecord, usize)> {
         let fixed = bytes.get(..STATE_LEN)?;
         let blob_len = usize::from(u16::from_le_bytes([fixed[29], fixed[30]]));
@@ -410,7 +413,7 @@ pub(crate) fn decode_ids(body: &[u8]) -> Option<Vec<SegmentId>> {
     Some(ids.iter().map(|id| SegmentId(u64::from_le_bytes(*id))).collect())
 }
 
-/// The last block of a sealed segment: where its index lies.
+/// The last block of a sealed segment, which locates the segment's index.
 ///
 /// | offset | size | field |
 /// |---|---|---|
@@ -445,7 +448,7 @@ impl Footer {
         block[12..16].copy_from_slice(&checksum.to_le_bytes());
     }
 
-    /// `None`: the segment is not sealed, as far as this block tells.
+    /// Returns `None` if the block is not a valid footer of this segment, which then counts as unsealed.
     pub(crate) fn decode(block: &[u8], stamp: &Stamp) -> Option<Footer> {
         let block = block.get(..64)?;
         let is_ours = block[0..8] == FOOTER_MAGIC

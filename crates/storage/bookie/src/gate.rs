@@ -1,4 +1,5 @@
-//! Who may add to a log while its disk fills up. Set from outside the log, looked at for every add.
+//! Admission control for adds while a log's disk fills up. The level is set from outside the log and checked for every
+//! add.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -7,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::Priority;
 
-/// Which adds a folder takes. Fences, LACs and deletions are taken in any case, as long as they fit.
+/// Which adds a log directory accepts. Fences, LACs and deletions are always accepted, as long as they fit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[repr(u8)]
 pub enum Admission {
@@ -15,11 +16,13 @@ pub enum Admission {
     Nobody = 0,
     /// Only entries of [`Priority::High`].
     HighPriority = 1,
+    /// All entries.
     #[default]
     Everybody = 2,
 }
 
 impl Admission {
+    /// Whether an add of this priority is accepted.
     pub fn admits(self, priority: Priority) -> bool {
         match priority {
             Priority::Normal => self == Admission::Everybody,
@@ -28,11 +31,13 @@ impl Admission {
     }
 }
 
-/// Invariant: the reason is set before the admission that it explains.
+/// The admission level of one log, shared between the log and its storage.
+///
+/// Invariant: the reason is set before the admission level that it explains.
 pub(crate) struct Gate {
     admission: AtomicU8,
     reason: Mutex<Arc<str>>,
-    /// Why the log itself takes no entries, whatever is set here.
+    /// Why the log itself refuses entries, regardless of the admission level.
     log_refuses: Mutex<Option<Arc<str>>>,
     on_log: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -67,7 +72,7 @@ impl Gate {
         (!self.admission().admits(priority)).then(|| self.reason.lock().clone())
     }
 
-    /// The log takes entries, or does not for this reason.
+    /// Records why the log itself refuses entries, or `None` if it accepts them.
     pub(crate) fn set_log(&self, refuses: Option<Arc<str>>) {
         *self.log_refuses.lock() = refuses;
         if let Some(on_log) = self.on_log.get() {
@@ -79,7 +84,8 @@ impl Gate {
         self.log_refuses.lock().clone()
     }
 
-    /// `on_log` is called, from the log thread, whenever [`Gate::log_refuses`] changes. Set once.
+    /// Registers `on_log`, which is called from the log thread whenever [`AdmissionGate::log_refuses`] changes. May be
+    /// called only once.
     pub(crate) fn watch_log(&self, on_log: impl Fn() + Send + Sync + 'static) {
         assert!(self.on_log.set(Box::new(on_log)).is_ok(), "a log belongs to one storage");
     }
@@ -87,6 +93,6 @@ impl Gate {
 
 impl std::fmt::Debug for Gate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Gate").field("admission", &self.admission()).finish_non_exhaustive()
+        f.debug_struct("AdmissionGate").field("admission", &self.admission()).finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! Which entries a ledger has here, told without reading any of them.
+//! Lists the entries of a ledger that this bookie holds, without reading them.
 
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 
@@ -8,29 +8,30 @@ use crate::index::{SealedRun, Table};
 use crate::reader::MAX_ATTEMPTS;
 use crate::state::Index;
 
-/// Entries `first` to `last`, both included, all of them held.
+/// A range of entries without gaps, from `first` to `last` inclusive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct EntryRun {
     pub first: EntryId,
     pub last: EntryId,
 }
 
-/// Where a table can be loaded.
+/// The location of an index table that must be loaded from a segment file.
 type InFile = (Stamp, SealedRun);
 
 impl BookieReader {
-    /// The ids of all held entries as sorted runs that neither overlap nor touch. An entry whose bytes turned out to be damaged
-    /// may still be among them; one that is not among them may be in a damaged stretch of the log.
+    /// Returns the ids of all stored entries as sorted runs that neither overlap nor touch. A listed entry may still
+    /// turn out to be corrupt, and an unlisted one may have been in a corrupt range of the log.
     ///
     /// # Errors
-    /// [`BookieError::NoLedger`], [`BookieError::UnknownLedgerState`], [`BookieError::ReadFailed`] (of an index in a file).
+    /// [`BookieError::NoLedger`], [`BookieError::UnknownLedgerState`], and [`BookieError::ReadFailed`] if an index
+    /// cannot be read from its file.
     pub fn list_entries(&self, ledger: LedgerId) -> Result<Vec<EntryRun>, BookieError> {
         let mut attempt = 0;
         loop {
             attempt += 1;
             let (mut runs, to_load) = self.known_runs(ledger)?;
             match self.load_runs(ledger, &to_load, &mut runs) {
-                // A segment may have been recycled since it was looked up; then it is not among the ledger's any more.
+                // A segment may have been recycled since the lookup. It is then no longer among the ledger's segments.
                 Err(_) if attempt < MAX_ATTEMPTS && self.known_runs(ledger)?.1 != to_load => {}
                 Err(error) => return Err(error),
                 Ok(()) => return Ok(merge(runs)),
@@ -43,12 +44,12 @@ impl BookieReader {
         self.shared.state.read().ledgers.contains_key(&ledger)
     }
 
-    /// Whether a damaged stretch of the log may have held something of the ledger.
+    /// Whether a corrupt range of the log may have held records of the ledger.
     pub(crate) fn is_suspected(&self, ledger: LedgerId) -> bool {
         self.shared.state.read().damage_suspecting(ledger).next().is_some()
     }
 
-    /// Runs that memory knows, and where to read about the others.
+    /// Returns the runs that are known from memory, and the tables that must be read for the others.
     fn known_runs(&self, ledger: LedgerId) -> Result<(Vec<EntryRun>, Vec<InFile>), BookieError> {
         let state = self.shared.state.read();
         let Some(found) = state.ledgers.get(&ledger).filter(|ledger| !ledger.deleted) else {

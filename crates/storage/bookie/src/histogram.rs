@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Values below this have a bucket each.
 const EXACT: u64 = 8;
-/// Buckets per doubling above: a value is told to an eighth of it.
+/// Buckets per power of two above [`EXACT`]. Values are resolved to within an eighth.
 const PER_DOUBLING: u64 = 8;
 const SUB_BITS: u32 = PER_DOUBLING.trailing_zeros();
 /// Values from here on share the last bucket.
 const MAX_BITS: u32 = 40;
 const BUCKETS: usize = (EXACT + (MAX_BITS - SUB_BITS) as u64 * PER_DOUBLING) as usize;
 
-/// Counts of values in buckets that grow with the values. Recorded by one thread at a time, so that recording is a few plain stores.
+/// A histogram with logarithmic buckets. Only one thread records at a time, so recording needs only a few plain stores.
 pub(crate) struct Histogram {
     buckets: [AtomicU64; BUCKETS],
     sum: AtomicU64,
@@ -74,7 +74,7 @@ fn highest_of(bucket: usize) -> u64 {
     ((PER_DOUBLING + sub + 1) << doubling) - 1
 }
 
-/// How often which values occurred.
+/// A snapshot of a histogram.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Distribution {
     counts: Vec<u64>,
@@ -83,20 +83,22 @@ pub struct Distribution {
 }
 
 impl Distribution {
+    /// The number of recorded values.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
+    /// The sum of the recorded values.
     pub fn sum(&self) -> u64 {
         self.sum
     }
 
-    /// The highest value ever, also in a difference.
+    /// The highest value ever recorded. [`Distribution::since`] does not reset it.
     pub fn max(&self) -> u64 {
         self.max
     }
 
-    /// The value that a share of `quantile` (0 to 1) of all does not exceed, to an eighth of it; 0 if there are none.
+    /// Returns the given quantile (0 to 1), accurate to within an eighth, or 0 if there are no values.
     pub fn quantile(&self, quantile: f64) -> u64 {
         let wanted = (self.count() as f64 * quantile).ceil().max(1.0) as u64;
         let mut seen = 0;
@@ -109,7 +111,7 @@ impl Distribution {
         0
     }
 
-    /// What came after an earlier reading of the same distribution.
+    /// Returns the values recorded after `earlier`, which must be a snapshot of the same histogram.
     pub fn since(&self, earlier: &Distribution) -> Distribution {
         let before = |bucket: usize| earlier.counts.get(bucket).copied().unwrap_or(0);
         let counts = self.counts.iter().enumerate().map(|(bucket, count)| count.saturating_sub(before(bucket)));

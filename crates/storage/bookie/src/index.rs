@@ -1,10 +1,12 @@
-//! Where the entries of one segment lie.
+//! The index of one segment, which maps entries to their locations. A *run* is the entries of one ledger in one
+//! segment.
 //!
-//! While a segment takes commits its index is in memory ([`OpenRun`] per ledger). When it is sealed the index goes into the
-//! file behind the last commit, and only a [`SealedRun`] per ledger stays in memory ([`SealedRuns`]).
+//! The index of the active segment is in memory (one [`OpenRun`] per ledger). Sealing writes the index into the file
+//! after the last commit, and only one [`SealedRun`] per ledger stays in memory ([`SealedRuns`]).
 //!
-//! On disk: the summary (see [`encode_summary`]), then one table per ledger. A table whose entry ids have no gap is *dense*:
-//! 8 bytes a slot (offset u32, length u32); else *sparse*: 16 bytes (entry i64, offset u32, length u32), sorted.
+//! On disk the index is a summary (see [`encode`]) followed by one table per ledger. A table whose entry ids have no
+//! gap is *dense*, with 8 bytes per slot (offset u32, length u32). Any other table is *sparse*, with 16 bytes per slot
+//! (entry i64, offset u32, length u32), sorted by entry.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,18 +17,18 @@ use rustc_hash::FxHashMap;
 use crate::format::{Footer, STATE_LEN, Stamp, StateRecord, round_up};
 use crate::sealed_runs::SealedRuns;
 
-/// Where a record lies in its segment.
+/// The location of a record in its segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Location {
-    /// Of the record's head, in bytes.
+    /// The offset of the record's head, in bytes.
     pub(crate) offset: u32,
-    /// Of the record's body, in bytes.
+    /// The length of the record's body, in bytes.
     pub(crate) len: u32,
 }
 
-/// The entries of one ledger in one segment.
+/// The locations of one ledger's entries in one segment.
 ///
-/// Invariant: `others` holds no entry that `slots` covers, nor the one right behind them.
+/// Invariant: `others` holds neither an entry that `slots` covers nor the entry directly after them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
     first: i64,
@@ -59,7 +61,7 @@ impl Table {
         dense.or_else(|| self.others.get(&entry.0)).copied()
     }
 
-    /// Sorted by entry.
+    /// Iterates in order of entry id.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (EntryId, Location)> {
         let below = self.others.range(..self.first);
         let above = self.others.range(self.first..);
@@ -69,7 +71,7 @@ impl Table {
         below.map(pair).chain(slots).chain(above).map(|(entry, location)| (EntryId(entry), location))
     }
 
-    /// The entries as runs, first and last, in no order.
+    /// Returns the entries as inclusive ranges (first, last), in no particular order.
     pub(crate) fn runs(&self) -> impl Iterator<Item = (EntryId, EntryId)> {
         let last = self.first + self.slots.len() as i64 - 1;
         let dense = (!self.slots.is_empty()).then_some((EntryId(self.first), EntryId(last)));
@@ -94,7 +96,7 @@ impl Table {
         }
     }
 
-    /// `None`: these are not the bytes that were written.
+    /// Returns `None` if the bytes are corrupt.
     pub(crate) fn decode(bytes: &[u8], run: &SealedRun, stamp: &Stamp) -> Option<Table> {
         if bytes.len() != run.table_len() || stamp.checksum(bytes) != run.checksum {
             return None;
@@ -102,7 +104,7 @@ impl Table {
         Some(Table::of_slots(bytes, run, run.first))
     }
 
-    /// The same for a part of the table.
+    /// Decodes one page of a table. Returns `None` if the bytes are corrupt.
     pub(crate) fn decode_page(bytes: &[u8], run: &SealedRun, page: &Page) -> Option<Table> {
         let is_sound = bytes.len() == page.len && crc32c::crc32c_append(page.before, bytes) == page.behind;
         is_sound.then(|| Table::of_slots(bytes, run, page.first))
@@ -123,29 +125,31 @@ impl Table {
     }
 }
 
-/// So much of a table is read for one entry.
+/// The number of bytes of a table that are read to look up one entry.
 pub(crate) const PAGE_BYTES: usize = 8 << 10;
 
 /// A part of a table in the file that can be read and verified by itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Page {
     pub(crate) first: EntryId,
-    /// In the file, in bytes.
+    /// The offset of the page in the file, in bytes.
     pub(crate) at: u64,
     pub(crate) len: usize,
-    /// The table's checksum as far as its beginning, and as far as its end.
+    /// The table's running checksum at the start of the page; `checksum_after` is the one at its end.
     before: u32,
     behind: u32,
 }
 
-/// All pages of a table. The file has one checksum for the whole, so they are found in one pass over it.
+/// All pages of a table. The file stores only one checksum for the whole table, so the pages' checksums are computed in
+/// one pass over it.
 ///
-/// Invariant: there is one at least, and they are in order.
+/// Invariant: there is at least one page, and the pages are in order.
 #[derive(Debug)]
 pub(crate) struct Pages(Vec<Page>);
 
 impl Pages {
-    /// `read` fills a buffer from an offset of the file, and answers how far. `None`: these are not the bytes that were written.
+    /// Reads the table and splits it into pages. `read` fills a buffer from a file offset and returns the bytes read.
+    /// Returns `None` if the table is corrupt.
     pub(crate) fn find(
         run: &SealedRun,
         stamp: &Stamp,
@@ -170,7 +174,7 @@ impl Pages {
         Ok((checksum == run.checksum && !pages.is_empty()).then_some(Pages(pages)))
     }
 
-    /// The one that has the entry, if any has.
+    /// Returns the page that holds the entry, if the table holds it at all.
     pub(crate) fn of(&self, entry: EntryId) -> Page {
         self.0[self.0.partition_point(|page| page.first <= entry).saturating_sub(1)]
     }
@@ -188,7 +192,7 @@ fn read_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(std::array::from_fn(|i| bytes[at + i]))
 }
 
-/// One ledger in a segment whose index is in memory.
+/// One ledger's entries in a segment whose index is in memory.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenRun {
     pub(crate) table: Table,
@@ -196,7 +200,7 @@ pub(crate) struct OpenRun {
     pub(crate) last: EntryId,
     /// The highest LAC in the headers of its entries.
     pub(crate) lac: EntryId,
-    /// Length of all its records, superseded ones included.
+    /// The total length of the run's records, superseded ones included.
     pub(crate) bytes: u64,
 }
 
@@ -214,7 +218,7 @@ impl OpenRun {
     }
 }
 
-/// One ledger in a sealed segment: enough to find its table.
+/// The summary of one ledger's entries in a sealed segment, which is enough to find their table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SealedRun {
     pub(crate) first: EntryId,
@@ -223,7 +227,7 @@ pub(crate) struct SealedRun {
     pub(crate) bytes: u64,
     pub(crate) count: u32,
     pub(crate) checksum: u32,
-    /// Of the table in the file, in bytes.
+    /// The offset of the table in the file, in bytes.
     pub(crate) table_at: u64,
 }
 
@@ -240,7 +244,7 @@ impl SealedRun {
     }
 }
 
-/// What a sealed segment holds.
+/// The part of a sealed segment's index that is loaded at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) runs: SealedRuns,
@@ -248,12 +252,14 @@ pub(crate) struct Summary {
     pub(crate) states: Vec<StateRecord>,
 }
 
-/// An upper bound for the index of a segment with so many entries, ledgers, and states of altogether `state_bytes`.
+/// An upper bound on the size of the index of a segment with this many entries and ledgers, and state records totalling
+/// `state_bytes`.
 pub(crate) fn index_bound(entries: u64, ledgers: u64, state_bytes: u64) -> u64 {
     round_up(SUMMARY_HEAD_LEN as u64 + entries * 16 + ledgers * RUN_LEN as u64 + state_bytes)
 }
 
-/// The index of a segment that ends at `end`, with the footer that finds it, and the runs as they will be found.
+/// Encodes the index of a segment whose commits end at `end`. Returns its bytes, the footer that locates it, and the
+/// summary that decoding would produce.
 pub(crate) fn encode(
     stamp: &Stamp,
     end: u64,
@@ -295,14 +301,14 @@ pub(crate) fn encode(
         sealed.push((ledger, run));
     }
     summary.extend_from_slice(&state_bytes);
-    assert_eq!(summary.len(), summary_len, "tables are found by their offset behind the summary");
+    assert_eq!(summary.len(), summary_len, "table offsets are computed from the summary's length");
     let footer =
         Footer { end, summary_len: summary_len as u64, summary_checksum: stamp.checksum(&summary), last_sequence };
     summary.extend_from_slice(&tables);
     (summary, footer, Summary { runs: SealedRuns::new(sealed), states })
 }
 
-/// `None`: these are not the bytes that the footer speaks of.
+/// Returns `None` if the bytes do not match the footer's length and checksum.
 pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer, stamp: &Stamp) -> Option<Summary> {
     if bytes.len() as u64 != footer.summary_len || stamp.checksum(bytes) != footer.summary_checksum {
         return None;
@@ -335,7 +341,7 @@ pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer, stamp: &Stamp) -> Op
     Some(summary)
 }
 
-/// What one ledger's state adds to an index at most, in bytes.
+/// The most that one ledger's state record adds to an index, in bytes.
 pub(crate) fn state_bound(blob_len: usize) -> u64 {
     (STATE_LEN + blob_len) as u64
 }
@@ -345,7 +351,8 @@ mod tests {
     use super::*;
     use crate::format::SegmentId;
 
-    /// Entries inserted in this order are found, come out sorted, and survive the disk.
+    /// Checks that entries inserted in this order are found, are iterated in sorted order, and survive encoding and
+    /// decoding.
     fn check(order: &[i64]) {
         let stamp = Stamp::new(1, SegmentId(2));
         let mut run = OpenRun::new();
@@ -379,7 +386,7 @@ mod tests {
     #[test]
     fn a_page_has_what_the_whole_table_has_and_is_verified_alone() {
         let stamp = Stamp::new(1, SegmentId(2));
-        // Dense and sparse; ending with a page, within one, and behind what is read at once.
+        // Dense and sparse tables that end on a page boundary, within a page, and beyond the first read.
         for (step, count) in [(1, 2048), (1, 9001), (3, 1024), (3, 4500)] {
             let mut open = OpenRun::new();
             for i in 0..count {

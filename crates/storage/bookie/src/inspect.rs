@@ -1,7 +1,8 @@
-//! Looks at a log that no process has open: for an operator's tools. Nothing is written, not even what a start would repair, and damage is
-//! reported instead of refused.
+//! Offline inspection of a log that no process has open, for operators' tools. Nothing is written, not even the repairs
+//! that a start would make, and corruption is reported rather than treated as an error.
 //!
-//! Everything is found by reading the commits, never through an index: what is said here is what a start without indexes would find.
+//! All results come from reading the commits, never from an index, so they show what a start without indexes would
+//! find.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,18 +19,18 @@ use crate::scan::scan;
 /// One segment of a log.
 #[derive(Debug)]
 pub struct SegmentFile {
-    /// As an operator finds it.
+    /// The full path of the file.
     pub path: PathBuf,
-    /// Of this segment alone, in the log and its sorted tier.
+    /// The segment's id, unique across the log and its sorted tier.
     pub id: u64,
-    /// Written by compaction, from older segments.
+    /// Whether compaction wrote this segment from older ones.
     pub is_sorted: bool,
-    /// Rises with the records that the segments of one log hold: of two records of an entry, that in the older segment is superseded.
-    /// Sorted segments take theirs from those they were made from.
+    /// Orders the segments of one log from oldest to newest. Of two records of the same entry, the one in the older
+    /// segment is superseded. A sorted segment inherits its age from its sources.
     pub age: u64,
     pub file_bytes: u64,
     file: Arc<dyn DiskFile>,
-    /// What makes its records known, or why it cannot be read.
+    /// The header fields needed to decode the segment's records, or why the header cannot be used.
     known: Result<Known, &'static str>,
 }
 
@@ -43,45 +44,46 @@ struct Known {
 /// What a segment holds.
 #[derive(Clone, Debug, Default)]
 pub struct SegmentContent {
-    /// In the order of the file. Of an entry that was written several times, the last.
+    /// The entries in file order. An entry that was written several times appears only in its last version.
     pub entries: Vec<FoundEntry>,
-    /// Sorted by ledger; the last state of each.
+    /// The last state record of each ledger, sorted by ledger.
     pub states: Vec<FoundState>,
     /// Where the commits end, in bytes.
     pub end: u64,
-    /// Whether an index lies behind the commits, so that no more will come.
+    /// Whether an index follows the commits, so that no more commits will be added.
     pub is_sealed: bool,
-    /// Stretches, offset and length in bytes, that are not what was written.
+    /// The corrupt ranges, as offset and length in bytes.
     pub damaged: Vec<(u64, u64)>,
-    /// A commit that was begun last and is not whole, as after a crash: it was never acknowledged.
+    /// The offset and length of an incomplete last commit, as a crash leaves it. Such a commit was never acknowledged.
     pub torn: Option<(u64, u64)>,
 }
 
+/// The location of one entry in a segment; [`SegmentFile::entry`] reads it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FoundEntry {
     pub ledger: LedgerId,
     pub entry: EntryId,
-    /// Of its record, in bytes.
+    /// The offset of the entry's record in the file, in bytes.
     pub offset: u64,
-    /// Of the whole entry, in bytes.
+    /// The length of the whole entry, in bytes.
     pub len: u32,
 }
 
-/// What the log knows about a ledger beside its entries.
+/// What the log stores about a ledger other than its entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FoundState {
     pub ledger: LedgerId,
     pub is_fenced: bool,
-    /// Its entries may be collected.
+    /// Whether the ledger is deleted, so that its entries may be garbage-collected.
     pub is_deleted: bool,
     pub has_explicit_lac: bool,
 }
 
-/// The segments in the folder of a log or of a sorted tier, oldest first. What is kept for reuse, and what a merge did not finish, is not
-/// among them.
+/// Lists the segments in the directory of a log or a sorted tier, oldest first. Files kept for reuse and unfinished
+/// merge outputs are not included.
 ///
 /// # Errors
-/// The folder or a file cannot be read; `NotFound`: there is no such folder.
+/// The directory or a file cannot be read. `NotFound` means that the directory does not exist.
 pub fn segments(disk: &dyn Disk, folder: &Path) -> io::Result<Vec<SegmentFile>> {
     let mut found = Vec::new();
     for name in disk.list(folder)? {
@@ -111,8 +113,8 @@ pub fn segments(disk: &dyn Disk, folder: &Path) -> io::Result<Vec<SegmentFile>> 
     Ok(found)
 }
 
-const OTHER_SEGMENT: &str = "its header is that of another segment";
-const NO_HEADER: &str = "its header is damaged, or of another version";
+const OTHER_SEGMENT: &str = "its header belongs to another segment";
+const NO_HEADER: &str = "its header is corrupt or has an unsupported format version";
 
 fn known_of_log(file: &Arc<dyn DiskFile>, id: SegmentId) -> io::Result<Result<Known, &'static str>> {
     Ok(match read_header(file)? {
@@ -126,7 +128,7 @@ fn known_of_log(file: &Arc<dyn DiskFile>, id: SegmentId) -> io::Result<Result<Kn
     })
 }
 
-/// Its age and how to read it.
+/// Returns a sorted segment's age and the header fields needed to decode it.
 fn known_of_sorted(file: &Arc<dyn DiskFile>, id: SegmentId) -> io::Result<(u64, Result<Known, &'static str>)> {
     Ok(match read_sorted_header(file)?.0 {
         Ok(header) if header.generation != id => (id.0, Err(OTHER_SEGMENT)),
@@ -139,14 +141,15 @@ fn known_of_sorted(file: &Arc<dyn DiskFile>, id: SegmentId) -> io::Result<(u64, 
 }
 
 impl SegmentFile {
-    /// Reads all of it.
+    /// Scans the whole segment.
     ///
     /// # Errors
-    /// `InvalidData`: its header cannot be used, so its records cannot be told from other bytes. Else the file cannot be read.
+    /// `InvalidData` if the header is unusable, so that records cannot be distinguished from other bytes. Any other
+    /// error means that the file cannot be read.
     pub fn read(&self) -> io::Result<SegmentContent> {
         let Known { stamp, first_sequence, file_bytes } = self.known()?;
         if file_bytes < 2 * BLOCK as u64 {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "its header names a length that no segment has"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "its header has an invalid segment length"));
         }
         let scanned = scan(&self.file, &stamp, Some(first_sequence), file_bytes)?;
         let mut content = SegmentContent {
@@ -174,10 +177,10 @@ impl SegmentFile {
         Ok(content)
     }
 
-    /// The whole entry; its checksum is verified.
+    /// Reads a whole entry and verifies its checksum.
     ///
     /// # Errors
-    /// `InvalidData`: these bytes are not what was written.
+    /// `InvalidData` if the record is corrupt.
     pub fn entry(&self, entry: &FoundEntry) -> io::Result<Bytes> {
         let Known { stamp, .. } = self.known()?;
         let mut bytes = vec![0; RECORD_HEAD_LEN + entry.len as usize];

@@ -1,4 +1,4 @@
-//! Finds out at start what the log holds.
+//! Recovers the log's state from its files at startup.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,42 +25,44 @@ mod sorted;
 pub(crate) use self::sorted::read_header as read_sorted_header;
 use self::sorted::{find_sorted, load_sorted};
 
-/// Makes the log's folder durable in its parent.
+/// Makes the log's directory durable in its parent.
 pub const SYNC_LOG_FOLDER: SyncPoint = SyncPoint("log-folder");
-/// Makes durable which names were found: they may be there without having been synced, after a kill without a crash.
+/// Makes the directory entries found at startup durable. After a process kill without a machine crash, they may exist
+/// without having been fsynced.
 pub const SYNC_FOUND_NAMES: SyncPoint = SyncPoint("log-found-names");
-/// Makes durable what was found in a segment before anybody is told of it, for the same reason.
+/// Makes the commits found in a segment durable before they are served. After a process kill without a machine crash,
+/// they may be readable without having been fsynced.
 pub const SYNC_FOUND_COMMITS: SyncPoint = SyncPoint("log-found-commits");
 
-/// As [`SYNC_FOUND_NAMES`], before what a sorted segment replaces is freed.
+/// Like [`SYNC_FOUND_NAMES`] for the sorted tier, before the segments that a sorted segment replaces are freed.
 pub const SYNC_FOUND_SORTED_NAMES: SyncPoint = SyncPoint("sorted-found-names");
 
-/// What is known of one segment's file before its content is read.
+/// The result of checking a segment's header, before its content is read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HeaderFinding {
     Sound,
-    /// Sound, but of another log or under another id than the file's name says.
+    /// A valid header, but of another log or with another id than the file name has.
     Stranger,
     OtherVersion,
-    /// Not a header, with or without the magic.
+    /// Not a valid header, whether or not the magic number is present.
     Broken,
 }
 
-/// What to do with a segment.
+/// What to do with a segment at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Action {
     LoadIndex,
     /// Read the commits, then write the missing index.
     ScanAndSeal,
-    /// Read the commits and go on behind them.
+    /// Read the commits, then keep appending after them.
     ScanAndContinue,
-    /// Read the commits although the header is gone; report it.
+    /// Read the commits although the header is corrupt, and report the corruption.
     ScanWithoutHeader,
     RefuseVersion,
     RefuseForeign,
 }
 
-/// `is_ours`: a footer or a commit in it carries this log's stamp.
+/// Decides how to load a segment. `is_ours` means that a footer or a commit in it carries this log's stamp.
 pub(crate) fn action_for(header: HeaderFinding, has_footer: bool, is_newest: bool, is_ours: bool) -> Action {
     match (header, has_footer, is_newest, is_ours) {
         (HeaderFinding::Sound, true, _, _) => Action::LoadIndex,
@@ -81,14 +83,14 @@ struct Found {
     header: Result<Header, HeaderError>,
 }
 
-/// What the newest segment of the log knows of the others.
+/// What the newest log segment records about the other segments.
 struct Tail {
     header: Header,
     freed: Vec<SegmentId>,
     announced: Vec<SegmentId>,
 }
 
-/// Asked before any file is changed; it may take its time.
+/// Called before any file is changed. It may block, and its error cancels the open.
 pub(crate) type Consent<'a> = &'a dyn Fn() -> Result<(), OpenError>;
 
 pub(crate) fn open(
@@ -104,9 +106,9 @@ pub(crate) fn open(
     };
     let parent = folder.parent().map_or_else(PathBuf::new, Path::to_path_buf);
     disk.create_dir(&folder).map_err(failed("create", &folder))?;
-    disk.sync_dir(&parent, SYNC_LOG_FOLDER).map_err(failed("sync", &parent))?;
+    disk.sync_dir(&parent, SYNC_LOG_FOLDER).map_err(failed("fsync", &parent))?;
     let names = disk.list(&folder).map_err(failed("list", &folder))?;
-    disk.sync_dir(&folder, SYNC_FOUND_NAMES).map_err(failed("sync", &folder))?;
+    disk.sync_dir(&folder, SYNC_FOUND_NAMES).map_err(failed("fsync", &folder))?;
 
     let mut ids = BTreeSet::new();
     let mut free = Vec::new();
@@ -122,7 +124,7 @@ pub(crate) fn open(
                 max_id = max_id.max(id);
                 free.push(FreeFile { name, is_written: false, was: None });
             }
-            _ => tracing::warn!(folder = %folder.display(), name, "file does not belong to the log, ignored"),
+            _ => tracing::warn!(folder = %folder.display(), name, "ignoring an unexpected file in the log directory"),
         }
     }
 
@@ -130,18 +132,18 @@ pub(crate) fn open(
     for id in &ids {
         let path = folder.join(file_name(*id));
         let file = disk.open(&path, OpenMode::Direct).map_err(failed("open", &path))?;
-        let file_bytes = file.len().map_err(failed("measure", &path))?;
+        let file_bytes = file.len().map_err(failed("get the size of", &path))?;
         let header = read_header(&file).map_err(failed("read", &path))?;
         found.push(Found { id: *id, file, file_bytes, header });
     }
 
     let (sorted, max_sorted_id) = find_sorted(&config, &sorted_disk, consent)?;
     if found.is_empty() && !sorted.is_empty() && !config.accept_damage {
-        // A log that ever filled a segment has one.
+        // Sorted segments exist only if the log has filled a segment, and such a log always has at least one.
         return Err(OpenError::Missing { path: folder.join(file_name(SegmentId(max_id.max(1)))) });
     }
 
-    // The log's number stands in every segment, so one sound header is enough to read the others' commits.
+    // Every segment stores the log's number, so one valid header is enough to read the commits of the others.
     let log = found.iter().find_map(|found| found.header.as_ref().ok()).map(|header| header.log);
     let log = log.or_else(|| sorted.iter().find_map(|found| found.header.as_ref().ok()).map(|header| header.log));
     let log = log.or(config.log_number).unwrap_or_else(draw_log_number);
@@ -156,7 +158,7 @@ pub(crate) fn open(
     sorted.sort_by_key(|loaded| std::cmp::Reverse(loaded.segment.by_age()));
     let mut tail = None;
     for (i, next) in found.iter().enumerate() {
-        // What was moved counts from where the youngest of it was.
+        // A sorted segment is replayed at the position of its youngest source.
         while let Some(loaded) = sorted.pop_if(|loaded| loaded.segment.age < next.id) {
             loaded.apply(&core, &superseded);
         }
@@ -174,17 +176,17 @@ pub(crate) fn open(
     Ok((core, recovered))
 }
 
-/// What a log's folder holds, as far as the first sound header tells.
+/// What a log's directory holds, according to the first valid segment header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LogFinding {
     /// No segment.
     Empty,
     Number(u64),
-    /// Segments, but no sound header.
+    /// There are segments, but none has a valid header.
     Unreadable,
 }
 
-/// Looks whose log lies in a folder, without changing anything.
+/// Finds out which log a directory holds, without changing anything.
 pub(crate) fn look(disk: &dyn Disk, folder: &Path) -> io::Result<LogFinding> {
     let names = match disk.list(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(LogFinding::Empty),
@@ -202,15 +204,15 @@ pub(crate) fn look(disk: &dyn Disk, folder: &Path) -> io::Result<LogFinding> {
     Ok(finding)
 }
 
-/// The first block of a segment, taken apart.
+/// Reads and decodes the first block of a segment.
 pub(crate) fn read_header(file: &Arc<dyn DiskFile>) -> io::Result<Result<Header, HeaderError>> {
     let mut block = AlignedBuf::zeroed(BLOCK);
     let read = file.read_at(&mut block, 0)?;
     Ok(Header::decode(&block[..read]))
 }
 
-/// Loads a segment of the log; what it knows of others if it is the newest and its commits were read. Of a superseded one only the states
-/// count.
+/// Loads one log segment. If it is the newest and its commits were scanned, returns what it records about the other
+/// segments. Of a superseded segment only the state records are applied.
 fn load(
     core: &mut BookieCore,
     all: &[Found],
@@ -247,7 +249,8 @@ fn load(
     }
     let is_ours = scanned.as_ref().is_some_and(|scanned| scanned.end > BLOCK as u64);
     let action = match action_for(finding, index.is_some(), is_newest, is_ours) {
-        // An older program must not meet records there that it does not know.
+        // Do not append to a segment with an older format version: an older release must not find records there that it
+        // does not know.
         Action::ScanAndContinue if header.as_ref().is_ok_and(|header| header.version != FORMAT_VERSION) => {
             Action::ScanAndSeal
         }
@@ -271,7 +274,8 @@ fn load(
     if header_is_broken {
         recovered.damage.push(Damage { path: path.clone(), offset: 0, len: BLOCK as u64 });
     }
-    // The next segment began when this one was complete: what its header promises and is not here has been lost.
+    // The next segment was started after this one was complete, so commits below its first sequence number that are
+    // missing here have been lost.
     let next = all.get(at + 1).and_then(|next| next.header.as_ref().ok());
     let promised = next.filter(|next| next.previous == Some(*id)).map(|next| next.first_sequence);
     if index.is_none() && promised.is_some_and(|promised| promised > last_sequence.wrapping_add(1)) {
@@ -315,26 +319,28 @@ fn load(
     apply(core, segment, index.map(|(_, summary)| summary), scanned);
     if action != Action::LoadIndex {
         consent()?;
-        // After a kill without a crash the last commit can be read without being durable; nobody must be told of it before it is.
-        // A sync that failed before the kill may have left it readable and clean, so that syncing alone would do nothing: the same bytes
-        // are written over themselves. All commits before were synced before it began.
+        // After a process kill without a machine crash, the last commit may be readable but not durable, and must not
+        // be served until it is. An fsync that failed before the kill may have left its pages marked clean, so that
+        // another fsync alone would do nothing. The commit is therefore rewritten in place first. All earlier commits
+        // were fsynced before it began.
         if let Some((offset, len)) = last_commit {
             let mut commit = AlignedBuf::zeroed(len);
-            // A file cut within the padding reads short; the padding is zero anyway.
+            // A file truncated within the padding gives a short read, but the padding is zero anyway.
             file.read_at(&mut commit, offset).map_err(failed("read"))?;
             file.write_all_at(&commit, offset).map_err(failed("write to"))?;
         }
-        file.sync(SYNC_FOUND_COMMITS).map_err(failed("sync"))?;
+        file.sync(SYNC_FOUND_COMMITS).map_err(failed("fsync"))?;
         recovered.scanned_segments += 1;
     }
 
-    // Within a segment sequence numbers have no gap, whatever became of a commit of unknown outcome in the one before.
+    // Sequence numbers have no gaps within a segment, whatever happened to a commit of unknown outcome in the previous
+    // segment.
     core.next_sequence = match action {
         Action::ScanAndContinue => last_sequence + 1,
         _ => core.next_sequence.max(last_sequence + 1).max(promised.unwrap_or(0)),
     };
     match action {
-        // The blocks behind the index are free, but it is not worth a second kind of file.
+        // The blocks after the index stay unused; reclaiming them does not justify a second kind of file.
         Action::ScanAndSeal => core.seal_segment(*id, file),
         Action::ScanAndContinue => {
             core.writer = Some(Writer {
@@ -356,8 +362,8 @@ fn load(
     Ok(tail)
 }
 
-/// The newest segment knows which ones were alive when it began, and which were announced or freed since: all of these must be there. Sorted
-/// segments that it does not know will be announced to it.
+/// Checks that no segment is missing. The newest segment records which segments existed when it was created, and which
+/// were added or freed since. Sorted segments that it does not list are scheduled to be recorded in the log.
 fn know_all(core: &BookieCore, tail: Option<&Tail>) -> Result<(), OpenError> {
     let mut state = core.shared.state.write();
     let alive = tail.and_then(|tail| tail.header.alive.clone()).unwrap_or_default();
@@ -367,7 +373,7 @@ fn know_all(core: &BookieCore, tail: Option<&Tail>) -> Result<(), OpenError> {
     state.unannounced = state.alive().sorted.into_iter().filter(|id| !sorted.contains(id)).collect();
     let named = alive.log.iter().chain(&sorted).chain(freed);
     core.shared.skip_ids_below(named.map(|id| id.0 + 1).max().unwrap_or(0));
-    // A record of freeing may be among what was given up.
+    // The record that freed a missing segment may be among the data that the operator gave up.
     if core.shared.config.accept_damage {
         return Ok(());
     }
@@ -382,7 +388,7 @@ fn know_all(core: &BookieCore, tail: Option<&Tail>) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// `None`: not sealed, or the index cannot be trusted.
+/// Returns `None` if the segment is not sealed or its index is corrupt.
 pub(crate) fn read_index(
     file: &Arc<dyn DiskFile>,
     stamp: &Stamp,
@@ -405,7 +411,7 @@ pub(crate) fn read_index(
     Ok(decode_summary(summary, &footer, stamp).map(|summary| (footer, summary)))
 }
 
-/// Puts a segment's content into the state. Segments come oldest first.
+/// Applies a segment's content to the state. Segments must be applied oldest first.
 pub(crate) fn apply(core: &BookieCore, mut segment: Segment, summary: Option<Summary>, scanned: Option<Scanned>) {
     let id = segment.stamp.generation;
     let is_superseded = segment.role == Role::Superseded;
@@ -431,7 +437,7 @@ pub(crate) fn apply(core: &BookieCore, mut segment: Segment, summary: Option<Sum
     }
 }
 
-/// A number that other logs do not have, and that clients cannot guess.
+/// Returns a random log number, which differs from other logs' and which clients cannot guess.
 pub(crate) fn draw_log_number() -> u64 {
     use std::hash::{BuildHasher, Hasher, RandomState};
     RandomState::new().build_hasher().finish()
@@ -450,7 +456,7 @@ mod tests {
             ((Sound, true, false, true), LoadIndex),
             ((Sound, true, true, true), LoadIndex),
             ((Sound, false, true, true), ScanAndContinue),
-            // New, without a commit so far.
+            // A new segment without commits.
             ((Sound, false, true, false), ScanAndContinue),
             ((Sound, false, false, true), ScanAndSeal),
             ((Sound, false, false, false), ScanAndSeal),

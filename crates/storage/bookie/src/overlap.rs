@@ -1,23 +1,25 @@
-//! Which of a ledger's segments may hold an entry, found without asking each of them.
+//! Finds the segments of a ledger that may hold an entry, without checking each of them.
 
 use bookkeeper_proto::EntryId;
 
 use crate::EntryRun;
 
-/// How far the entries of a ledger go back from a segment to a younger one. Mostly not at all; by a few after a recovery, which writes
-/// the last ones again; by any number where they are copied in any order, or segments are merged that lie far apart.
+/// How far a ledger's entry ids go backwards from one segment to a younger one. Usually they do not at all. After
+/// ledger recovery, which rewrites the last entries, they go back by a few. They can go back by any amount when entries
+/// are replicated out of order, or when segments that are far apart are merged.
 ///
-/// Invariant: the last entry in a segment is below the first in each younger one plus this.
+/// Invariant: the last entry in a segment is below the first entry in each younger segment plus this value.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Overlap(u64);
 
 impl Overlap {
-    /// `entry` lies in the youngest segment; `highest`: of all before.
+    /// Records that `entry` is in the youngest segment. `highest` is the highest entry written before it.
     pub(crate) fn note(&mut self, entry: EntryId, highest: EntryId) {
         self.reach(i128::from(highest.0), entry);
     }
 
-    /// A merge has put entries from `first` on right behind the segment that holds `before`. All came from there, or from older ones.
+    /// Records that a merge has placed entries from `first` on directly after the segment that holds `before`. All of
+    /// them came from that position or from older segments.
     pub(crate) fn note_merged(&mut self, first: EntryId, before: EntryRun) {
         let highest = i128::from(before.last.0).max(i128::from(before.first.0) + i128::from(self.0) - 1);
         self.reach(highest, first);
@@ -28,11 +30,12 @@ impl Overlap {
         self.0 = self.0.max(u64::try_from(back).unwrap_or(u64::MAX));
     }
 
-    /// Of `segments`, oldest first, a stretch outside of which none holds the entry. `bounds`: the first and last entry in one, if known.
+    /// Returns the subslice of `segments` (oldest first) outside which no segment holds the entry. `bounds` gives the
+    /// first and last entry in a segment, if known.
     pub(crate) fn narrow<S>(self, segments: &[S], entry: EntryId, bounds: impl Fn(&S) -> Option<EntryRun>) -> &[S] {
         let [_, .., youngest] = segments else { return segments };
         let (entry, overlap) = (i128::from(entry.0), i128::from(self.0));
-        // Most who read are at the end.
+        // Most reads are at the end of the ledger.
         if bounds(youngest).is_some_and(|run| entry >= i128::from(run.first.0) + overlap) {
             return &segments[segments.len() - 1..];
         }
@@ -43,8 +46,8 @@ impl Overlap {
     }
 }
 
-/// An index at which `is_so` holds and right before which it does not, as far as there are elements. Unlike `partition_point` this promises
-/// so for elements in any order.
+/// Returns an index at which `predicate` holds and directly before which it does not, where those elements exist.
+/// Unlike `partition_point`, this holds even if the slice is not partitioned.
 pub(crate) fn bisect<S>(all: &[S], is_so: impl Fn(&S) -> bool) -> usize {
     let (mut low, mut high) = (0, all.len());
     while low < high {
@@ -88,7 +91,7 @@ mod tests {
             };
             let mut runs: Vec<EntryRun> = (0..seed % 20).map(|_| any_run()).collect();
             let mut overlap = overlap_of(&runs);
-            // The older one of two goes into the younger.
+            // Merge the older of two segments into the younger.
             while runs.len() > 1 && dice.random_bool(0.6) {
                 let older = dice.random_range(0..runs.len() - 1);
                 let source = runs.remove(older);
@@ -109,7 +112,7 @@ mod tests {
 
     #[test]
     fn few_of_many_segments_are_asked() {
-        // A recovery has written three entries again.
+        // Ledger recovery has rewritten three entries.
         let runs: Vec<EntryRun> =
             (0..10_000).map(|at| run(10 * at - if at == 77 { 3 } else { 0 }, 10 * at + 9)).collect();
         for (entry, expected) in [(0, 0..1), (768, 76..78), (50_005, 5000..5001), (100_000, 9999..10_000)] {

@@ -1,4 +1,4 @@
-//! Reads, from any thread, beside the log thread.
+//! Reads entries from any thread, concurrently with the log thread.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,28 +26,28 @@ use crate::stats::{Counters, Stats};
 use crate::stretches::Stretches;
 use crate::tables::{Known, Tables};
 
-/// What the log thread and readers share.
+/// The state shared by the log thread, the compactor and readers.
 pub(crate) struct Shared {
     pub(crate) config: BookieConfig,
-    /// Of the log.
+    /// The disk of the log.
     pub(crate) disk: Arc<dyn Disk>,
-    /// Of the sorted tier; mostly the same.
+    /// The disk of the sorted tier; usually the same as `disk`.
     pub(crate) sorted_disk: Arc<dyn Disk>,
     pub(crate) state: RwLock<LogState>,
     pub(crate) counters: Counters,
     pub(crate) commits: CommitCounters,
-    /// Who may add now, as far as somebody outside the log decides.
+    /// Which adds are currently admitted, as set from outside the log.
     pub(crate) gate: Gate,
-    /// The number of the next segment of either tier. None is used twice.
+    /// The id of the next segment of either tier. Ids are never reused.
     next_id: AtomicU64,
     pub(crate) compaction: Control,
     pub(crate) garbage: Garbage,
     pub(crate) kept_for_copies: KeptForCopies,
-    /// Waits for the log to go on. Looked at behind every commit, once that is visible.
+    /// A callback waiting for the log to advance. It is called after the next commit has become visible.
     pub(crate) at_next_commit: Mutex<Option<Box<dyn FnOnce() + Send>>>,
-    /// The most recently used last.
+    /// Open segment files, the most recently used last.
     files: Mutex<VecDeque<OpenFile>>,
-    /// Memory of large reads.
+    /// Buffers for large reads.
     blocks: Arc<BlockPool>,
     tables: Mutex<Tables>,
     pub(crate) ahead: ReadAhead,
@@ -64,10 +64,10 @@ const MAX_OPEN_FILES: usize = 64;
 /// Entries with a gap of up to this many bytes between them are read together.
 const MAX_GAP_BYTES: u64 = 8 << 10;
 const MAX_READ_BYTES: u64 = 1 << 20;
-/// Reads from this length on go around the page cache: whoever reads so much at once reads a backlog, once, and the page cache would
-/// cost more CPU than everything else together.
+/// Reads of at least this length bypass the page cache. A client that reads so much at once is reading a backlog, only
+/// once, and the page cache would cost more CPU than everything else together.
 const DIRECT_BYTES: u64 = 128 << 10;
-/// How often a read is repeated because the segment was recycled under it.
+/// The maximum number of attempts of a read whose segment is recycled while it is being read.
 pub(crate) const MAX_ATTEMPTS: usize = 4;
 
 /// Where an entry was found.
@@ -76,21 +76,21 @@ enum Place {
     OnDisk(Stamp, Location),
 }
 
-/// What a ledger's bookie knows about its end.
+/// What this bookie knows about the end of a ledger.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LastAddConfirmed {
-    /// As the writer sent it, if it ever did.
+    /// The explicit LAC as the writer sent it, if it ever did.
     pub explicit: Option<Bytes>,
-    /// The highest known, explicit or from the headers of entries.
+    /// The highest known LAC, either explicit or from the headers of entries.
     pub last_add_confirmed: EntryId,
     /// The highest entry the bookie holds.
     pub last_entry: EntryId,
 }
 
-/// The end of a log.
+/// The position of a log's last durable commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogEnd {
-    /// The number that tells logs apart.
+    /// The number that identifies the log.
     pub log: u64,
     /// The newest segment's number.
     pub segment: u64,
@@ -111,16 +111,16 @@ impl std::fmt::Debug for BookieReader {
 }
 
 impl BookieReader {
-    /// The whole entry, verified if it came from the disk.
+    /// Returns the whole entry. Its checksum is verified if it is read from disk.
     ///
     /// # Errors
-    /// [`BookieError::NoLedger`] (unknown or deleted), [`BookieError::NoEntry`], [`BookieError::Damaged`], [`BookieError::InDoubt`],
-    /// [`BookieError::UnknownLedgerState`], [`BookieError::ReadFailed`].
+    /// [`BookieError::NoLedger`] (unknown or deleted), [`BookieError::NoEntry`], [`BookieError::Corrupt`],
+    /// [`BookieError::InDoubt`], [`BookieError::UnknownLedgerState`], [`BookieError::ReadFailed`].
     pub fn read(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, BookieError> {
         self.retry(ledger, || self.read_once(ledger, entry))
     }
 
-    /// Reads an entry, and what its reader will ask for next, if that lies beside it.
+    /// Reads an entry and, for a sequential reader, reads ahead the following entries that are close to it on disk.
     fn read_once(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, Miss> {
         let counters = &self.shared.counters;
         let first = match self.locate(ledger, entry)? {
@@ -135,7 +135,7 @@ impl BookieReader {
             return Ok(bytes);
         }
         let window = self.shared.ahead.follow(ledger, entry);
-        // What lies elsewhere is worth no waiting, and no looking for.
+        // Read ahead only what the same disk read covers. Entries elsewhere do not justify a lookup or extra latency.
         let places = self.places_from(ledger, entry, first, EntryId(i64::MAX), window, goes_with);
         let entries = self.fetch(ledger, entry, &places)?;
         Counters::add(&counters.reads, 1);
@@ -145,7 +145,7 @@ impl BookieReader {
         entries.into_iter().next().ok_or(Miss::Moved)
     }
 
-    /// Tries again what was recycled between the look-up and the read.
+    /// Retries a read whose segment was recycled between the lookup and the read.
     fn retry<T>(&self, ledger: LedgerId, read: impl Fn() -> Result<T, Miss>) -> Result<T, BookieError> {
         let mut attempt = 0;
         loop {
@@ -153,7 +153,7 @@ impl BookieReader {
             match read() {
                 Err(Miss::Moved) if attempt < MAX_ATTEMPTS => {}
                 Err(Miss::Moved) => {
-                    let detail = "the entry moves faster than it can be read".into();
+                    let detail = "the entry's segment was recycled during every attempt to read it".into();
                     return Err(BookieError::ReadFailed { ledger, file: "log".into(), detail });
                 }
                 Err(Miss::Failed(error)) => return Err(error),
@@ -162,8 +162,8 @@ impl BookieReader {
         }
     }
 
-    /// Where the entries behind `first` are, up to `last`, as long as all of them together are no more than `max_bytes` and each is wanted
-    /// behind those before.
+    /// Locates the entries from `first` up to `last`, stopping before their total size exceeds `max_bytes` or at the
+    /// first entry that `is_wanted` rejects.
     fn places_from(
         &self,
         ledger: LedgerId,
@@ -174,8 +174,8 @@ impl BookieReader {
         is_wanted: impl Fn(&[Place], &Place) -> bool,
     ) -> Vec<Place> {
         let mut bytes = place.len();
-        // Whoever goes through a ledger finds most entries where the one before was, and needs no lock to look there. Should one have moved
-        // since, reading it will tell.
+        // Most entries are in the same index table as their predecessor, and a lookup there needs no lock. If an entry
+        // has moved since, the read detects that.
         let mut table = self.table_behind(ledger, first, &place);
         let mut places = vec![place];
         let mut next = first.next();
@@ -199,7 +199,7 @@ impl BookieReader {
         places
     }
 
-    /// The index around the entry in the sealed segment of its place, if it is in memory.
+    /// Returns the cached index table that covers the entry in its sealed segment, if there is one.
     fn table_behind(&self, ledger: LedgerId, entry: EntryId, place: &Place) -> Option<(Stamp, SharedTable)> {
         let Place::OnDisk(stamp, _) = place else { return None };
         Some((*stamp, self.table_at_hand(ledger, entry, stamp)?))
@@ -212,11 +212,12 @@ impl BookieReader {
         }
     }
 
-    /// Entries from `first` on up to `last`, at least one, no more than `max_bytes` beyond the first. Stops before the first entry that
-    /// cannot be read. Entries that lie side by side are slices of one buffer.
+    /// Returns the entries from `first` up to `last`: at least one, and further ones while the total stays within
+    /// `max_bytes`. Stops before the first entry that cannot be read. Entries that are adjacent on disk are slices of
+    /// one buffer.
     ///
     /// # Errors
-    /// As [`BookieReader::read`], about `first`.
+    /// Those of [`BookieReader::read`], for the entry `first`.
     pub fn read_many(
         &self,
         ledger: LedgerId,
@@ -241,6 +242,8 @@ impl BookieReader {
         self.read_lac(ledger).map(|lac| lac.last_entry)
     }
 
+    /// Returns the ledger's LAC and its highest stored entry, without reading from disk.
+    ///
     /// # Errors
     /// [`BookieError::NoLedger`], [`BookieError::UnknownLedgerState`].
     pub fn read_lac(&self, id: LedgerId) -> Result<LastAddConfirmed, BookieError> {
@@ -255,12 +258,12 @@ impl BookieReader {
         })
     }
 
-    /// What a fence request is answered with, once the fence is durable.
+    /// Builds the response to a fence request, once the fence is durable.
     ///
-    /// A last entry that is damaged is left out: whoever recovers the ledger asks for it, and is told then.
+    /// A corrupt last entry is omitted: the client that recovers the ledger will read it and get the error then.
     ///
     /// # Errors
-    /// As [`BookieReader::read`], about the last entry.
+    /// Those of [`BookieReader::read`], for the last entry.
     pub fn fenced(&self, ledger: LedgerId) -> Result<Fenced, BookieError> {
         let lac = self.read_lac(ledger)?;
         let last_entry = match lac.last_entry {
@@ -280,7 +283,7 @@ impl BookieReader {
         ids
     }
 
-    /// How far the log is; `None` while it has no segment. Never goes back.
+    /// Returns the end of the log, or `None` while it has no segment. The end never moves backwards.
     pub fn end(&self) -> Option<LogEnd> {
         let state = self.shared.state.read();
         let newest = state.segments.values().rev().find(|segment| segment.tier == Tier::Log)?;
@@ -288,22 +291,23 @@ impl BookieReader {
         Some(LogEnd { log, segment: generation.0, sequence: newest.last_sequence })
     }
 
-    /// Calls back once the log has gone on from `end`: at once if it has, else behind its next commit, on the thread of the commit, so that `call` must
-    /// not block. Only the last one who asked is called.
+    /// Calls `call` once the log has advanced past `end`: immediately if it already has, otherwise after the next
+    /// commit, on the committing thread. `call` must therefore not block. Only the most recently registered callback is
+    /// called.
     pub fn call_when_past(&self, end: Option<LogEnd>, call: impl FnOnce() + Send + 'static) {
         *self.shared.at_next_commit.lock() = Some(Box::new(call));
-        // A commit may have become visible before there was anybody to call.
+        // A commit may have become visible before the callback was registered.
         if self.end() != end {
             self.shared.tell_of_commit();
         }
     }
 
-    /// How long commits took since the bookie was opened, and what they held.
+    /// Returns the latencies and sizes of the commits since the bookie was opened.
     pub fn commit_stats(&self) -> CommitStats {
         self.shared.commits.read()
     }
 
-    /// Counts since the bookie was opened.
+    /// Returns the counters since the bookie was opened.
     pub fn stats(&self) -> Stats {
         use std::sync::atomic::Ordering::Relaxed;
         let counters = &self.shared.counters;
@@ -332,24 +336,25 @@ impl BookieReader {
         }
     }
 
-    /// Begins a minor or major compaction as soon as no other runs, whatever the time and even if it is suspended or the disk is full. Returns
-    /// at once; [`CompactionStatus`] tells when it has ended. One that is switched off ends without doing anything.
+    /// Forces a minor or major compaction as soon as no other is running, even if it is not due, is suspended or the
+    /// disk is full. Returns immediately; [`CompactionStatus`] shows when it has ended. A disabled compaction ends
+    /// without doing anything.
     pub fn compact(&self, kind: CompactionKind) {
         self.shared.compaction.force(kind);
     }
 
-    /// From now on this kind of compaction does not run by itself, or does so again. One that runs ends after the merge in work.
+    /// Suspends or resumes automatic compaction of this kind. A running compaction ends after its current merge.
     pub fn suspend_compaction(&self, kind: CompactionKind, suspended: bool) {
         self.shared.compaction.suspend(kind, suspended);
     }
 
-    /// What compaction has done since the bookie was opened, and what it does now.
+    /// Returns what compaction has done since the bookie was opened, and what it is doing now.
     pub fn compaction_status(&self) -> CompactionStatus {
         let reclaimed = self.shared.counters.reclaimed_by_deletion_bytes.load(Ordering::Relaxed);
         CompactionStatus { reclaimed_by_deletion_bytes: reclaimed, ..self.shared.compaction.status() }
     }
 
-    /// An entry that was read ahead, if its place can be told without reading from the disk.
+    /// Returns an entry from the read-ahead cache, if its location is known without reading from disk.
     pub(crate) fn ahead_at_hand(&self, ledger: LedgerId, entry: EntryId, place: &Candidate) -> Option<Bytes> {
         let (stamp, location) = match place {
             Candidate::InMemory(_) => return None,
@@ -367,7 +372,7 @@ impl BookieReader {
                 Candidate::At(stamp, location) => return Ok(Place::OnDisk(stamp, location)),
                 Candidate::Ask(stamp, run) => {
                     let table = self.table(ledger, entry, &stamp, &run).map_err(|error| {
-                        // Its segment may have been freed meanwhile, and its ledgers have moved before that.
+                        // The segment may have been freed meanwhile, in which case its ledgers were moved first.
                         let is_there = self.shared.place_of(stamp.generation).is_some();
                         if is_there { Miss::Failed(self.failed(ledger, stamp.generation, &error)) } else { Miss::Moved }
                     })?;
@@ -380,7 +385,7 @@ impl BookieReader {
         Err(Miss::Failed(self.shared.state.read().absence(ledger, entry)))
     }
 
-    /// Reads the entries from `first` on at these places.
+    /// Reads the entries from `first` on from the given sources.
     fn fetch(&self, ledger: LedgerId, first: EntryId, places: &[Place]) -> Result<Vec<Bytes>, Miss> {
         let mut entries = Vec::with_capacity(places.len());
         while entries.len() < places.len() {
@@ -398,7 +403,7 @@ impl BookieReader {
             };
             match got {
                 Ok(got) => entries.extend(got),
-                // The caller gets what there is, and asks for the rest later.
+                // Return the entries read so far; the caller requests the rest later.
                 Err(_) if !entries.is_empty() => break,
                 Err(miss) => return Err(miss),
             }
@@ -406,7 +411,7 @@ impl BookieReader {
         Ok(entries)
     }
 
-    /// At least the first of the entries, which lie one behind the other in one segment.
+    /// Reads consecutive entries from one segment. Returns at least the first.
     fn read_from_disk(
         &self,
         ledger: LedgerId,
@@ -439,7 +444,8 @@ impl BookieReader {
             let at = (u64::from(location.offset) - offset) as usize;
             if is_record_of(block.get(at..).unwrap_or_default(), stamp, *location, ledger, entry) {
                 let bytes = at + RECORD_HEAD_LEN..at + RECORD_HEAD_LEN + location.len as usize;
-                // Mostly gaps: whoever keeps the entries must not keep those, too.
+                // If the buffer is mostly gaps, copy the entry, so that holding it does not keep the whole buffer
+                // alive.
                 let entry = if is_sparse { Bytes::copy_from_slice(&block[bytes]) } else { block.slice(bytes) };
                 entries.push(entry);
                 continue;
@@ -450,7 +456,7 @@ impl BookieReader {
             if !self.is_still_there(ledger, entry, stamp, *location) {
                 return Err(Miss::Moved);
             }
-            // What the page cache holds may be older than a direct write; only the disk itself is a witness.
+            // The page cache may be older than a direct write, so confirm the corruption with a direct read.
             let again = self.read_directly(stamp.generation, u64::from(location.offset), location.end());
             let (from, block) = again.map_err(|error| Miss::Failed(failed(error)))?;
             let at = (u64::from(location.offset) - from) as usize;
@@ -467,7 +473,8 @@ impl BookieReader {
         Ok(entries)
     }
 
-    /// The bytes of a segment from `start`, or a little before, to `end`, and where they begin; fewer at the end of the file.
+    /// Reads a segment from `start`, or slightly before, to `end`. Returns the actual start offset and the bytes, which
+    /// are fewer at the end of the file.
     fn read_span(&self, segment: SegmentId, start: u64, end: u64) -> io::Result<(u64, Bytes)> {
         if end - start < DIRECT_BYTES {
             let mut buf = vec![0; (end - start) as usize];
@@ -478,7 +485,7 @@ impl BookieReader {
         self.read_directly(segment, start, end)
     }
 
-    /// The same, around the page cache.
+    /// Like [`BookieReader::read_span`], but always bypasses the page cache.
     fn read_directly(&self, segment: SegmentId, start: u64, end: u64) -> io::Result<(u64, Bytes)> {
         let from = start / BLOCK as u64 * BLOCK as u64;
         let mut block = Block::to_fill((end - from).next_multiple_of(BLOCK as u64) as usize, &self.shared.blocks);
@@ -490,7 +497,7 @@ impl BookieReader {
     fn damaged(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp, location: Location) -> BookieError {
         Counters::add(&self.shared.counters.damaged_reads, 1);
         let path = self.path(stamp.generation);
-        tracing::error!(%ledger, %entry, file = %path.display(), offset = location.offset, "entry is damaged");
+        tracing::error!(%ledger, %entry, file = %path.display(), offset = location.offset, "entry is corrupt");
         BookieError::Damaged {
             ledger,
             entry,
@@ -532,7 +539,7 @@ impl BookieReader {
         Ok(file)
     }
 
-    /// A part of the run's table, or all of it: what has the entry, if the run has.
+    /// Returns the run's table, or the page of it that holds the entry if the run does.
     fn table(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp, run: &SealedRun) -> io::Result<SharedTable> {
         let key = (stamp.generation, ledger);
         let read = |buf: &mut [u8], at| self.file(stamp.generation, OpenMode::Read)?.read_at(buf, at);
@@ -555,14 +562,14 @@ impl BookieReader {
         }
         let (page, table) = match part {
             Some(part) => (page, Arc::new(part)),
-            // It is short, or damaged.
+            // The table is short or corrupt.
             None => (None, Arc::new(self.load_table(ledger, stamp, run)?)),
         };
         self.shared.tables.lock().keep(key, page.as_ref(), table.clone());
         Ok(table)
     }
 
-    /// The whole table, from the file.
+    /// Loads a whole table from the segment file.
     pub(crate) fn load_table(&self, ledger: LedgerId, stamp: &Stamp, run: &SealedRun) -> io::Result<Table> {
         let file = self.file(stamp.generation, OpenMode::Read)?;
         let mut bytes = vec![0; run.table_len()];
@@ -570,9 +577,9 @@ impl BookieReader {
         if let Some(table) = Table::decode(&bytes[..read], run, stamp) {
             return Ok(table);
         }
-        // The index is only a short cut: the commits say the same. Unless the segment was freed, and the file is another's.
+        // The index can be rebuilt from the commits, unless the segment was freed and its file reused.
         let (_, path) = self.shared.place_of(stamp.generation).ok_or(io::ErrorKind::NotFound)?;
-        tracing::warn!(%ledger, file = %path.display(), offset = run.table_at, "index is damaged, scanning the segment");
+        tracing::warn!(%ledger, file = %path.display(), offset = run.table_at, "segment index is corrupt; scanning the segment instead");
         let file_bytes = file.len()?;
         let file = self.shared.open_segment_file(stamp.generation, OpenMode::Direct)?;
         let first_sequence = match self.shared.place_of(stamp.generation) {
@@ -586,7 +593,7 @@ impl BookieReader {
 }
 
 impl Shared {
-    /// `first_id`: the number of the next segment.
+    /// `first_id` is the id of the next segment.
     pub(crate) fn new(config: BookieConfig, disk: Arc<dyn Disk>, sorted_disk: Arc<dyn Disk>, first_id: u64) -> Shared {
         Shared {
             ahead: ReadAhead::new(config.read_ahead_bytes / 2),
@@ -609,7 +616,7 @@ impl Shared {
         }
     }
 
-    /// Calls who waits for the log to go on.
+    /// Calls the callback that waits for the log to advance, if any.
     pub(crate) fn tell_of_commit(&self) {
         let waiting = self.at_next_commit.lock().take();
         if let Some(call) = waiting {
@@ -617,22 +624,22 @@ impl Shared {
         }
     }
 
-    /// A number that no segment has.
+    /// Allocates an unused segment id.
     pub(crate) fn draw_id(&self) -> SegmentId {
         SegmentId(self.next_id.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Every segment has a lower number.
+    /// Returns an id that is higher than that of every existing segment.
     pub(crate) fn next_id(&self) -> SegmentId {
         SegmentId(self.next_id.load(Ordering::Relaxed))
     }
 
-    /// No number below this one is drawn from now on.
+    /// Ensures that no id below `id` is allocated from now on.
     pub(crate) fn skip_ids_below(&self, id: u64) {
         self.next_id.fetch_max(id, Ordering::Relaxed);
     }
 
-    /// The disk of a tier and the folder there.
+    /// Returns the disk and the directory of a tier.
     pub(crate) fn tier(&self, tier: Tier) -> (&Arc<dyn Disk>, &Path) {
         match tier {
             Tier::Log => (&self.disk, &self.config.folder),
@@ -640,7 +647,7 @@ impl Shared {
         }
     }
 
-    /// `None`: there is no such segment any more.
+    /// Returns the tier and path of a segment, or `None` if the segment no longer exists.
     pub(crate) fn place_of(&self, segment: SegmentId) -> Option<(Tier, PathBuf)> {
         let state = self.state.read();
         let segment = state.segments.get(&segment)?;
@@ -652,7 +659,7 @@ impl Shared {
         self.tier(tier).0.open(&path, mode)
     }
 
-    /// The segment's file is about to become another one's.
+    /// Drops the segment's open files and cached data, because its file is about to be reused or removed.
     pub(crate) fn forget_segment(&self, segment: SegmentId) {
         self.files.lock().retain(|open| open.segment != segment);
         self.stretches.forget(segment);
@@ -660,9 +667,9 @@ impl Shared {
     }
 }
 
-/// Why a read that looked possible was not.
+/// Why one attempt to read an entry failed.
 enum Miss {
-    /// The segment is not what it was when the entry was looked up.
+    /// The segment was freed or recycled after the entry was looked up.
     Moved,
     Failed(BookieError),
 }
@@ -689,7 +696,7 @@ impl Location {
     }
 }
 
-/// Those of the places, from the first on, that one read may cover.
+/// Returns the locations of the leading entries that one disk read can cover.
 fn side_by_side(places: &[Place]) -> Vec<Location> {
     let location = |(at, place): (usize, &Place)| match place {
         Place::OnDisk(_, location) if at == 0 || goes_with(&places[..at], place) => Some(*location),
@@ -698,7 +705,7 @@ fn side_by_side(places: &[Place]) -> Vec<Location> {
     places.iter().enumerate().map_while(location).collect()
 }
 
-/// Whether the read that covers these places may cover the next one, too.
+/// Whether the disk read that covers `places` can also cover `next`.
 fn goes_with(places: &[Place], next: &Place) -> bool {
     let (Some(Place::OnDisk(stamp, first)), Some(Place::OnDisk(_, last)), Place::OnDisk(other, next)) =
         (places.first(), places.last(), next)
@@ -709,7 +716,7 @@ fn goes_with(places: &[Place], next: &Place) -> bool {
     other == stamp && is_near && next.end() - u64::from(first.offset) <= MAX_READ_BYTES
 }
 
-/// Is this the record of that entry, as it was written?
+/// Whether `bytes` begin with the intact record of this entry.
 pub(crate) fn is_record_of(bytes: &[u8], stamp: &Stamp, location: Location, ledger: LedgerId, entry: EntryId) -> bool {
     let Some(head) = RecordHead::decode(bytes, stamp) else { return false };
     let Some(body) = bytes.get(RECORD_HEAD_LEN..RECORD_HEAD_LEN + location.len as usize) else { return false };

@@ -1,4 +1,4 @@
-//! The last commit blocks, whole: reads of fresh entries are slices of them.
+//! A cache of the most recent commits. Tailing reads are served as slices of them.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -8,10 +8,11 @@ use bytes::Bytes;
 use crate::format::{RECORD_HEAD_LEN, SegmentId};
 use crate::index::Location;
 
-/// What is kept while nobody reads. Memory that is used again soon is still in the processor's caches: that saves a tenth of the CPU.
+/// The cache size while there are no readers. Memory that is reused soon is still in the CPU caches, which saves a
+/// tenth of the CPU time.
 const UNREAD_BYTES: usize = 256 << 10;
 
-/// After a read the whole limit is used until it has been written so many times.
+/// After a read, the full size limit applies until this many times the limit has been written.
 const ROUNDS_AFTER_READ: usize = 16;
 
 #[derive(Debug, Default)]
@@ -20,7 +21,7 @@ pub(crate) struct Recent {
     commits: VecDeque<(SegmentId, u64, Bytes)>,
     bytes: usize,
     was_asked: AtomicBool,
-    /// Until so many more bytes were committed, there are readers.
+    /// The full size limit applies until this many more bytes have been committed.
     wanted_for_bytes: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Reads the commits of one segment from its bytes: at start for the log's tail, and for any segment whose index is missing.
+//! Scans the commits of one segment: the log's tail at startup, and any segment whose index is missing.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,26 +15,27 @@ use crate::format::{
 };
 use crate::index::{Location, OpenRun};
 
-/// What the commits of a segment say.
+/// The result of scanning a segment's commits.
 #[derive(Debug)]
 pub(crate) struct Scanned {
     pub(crate) runs: FxHashMap<LedgerId, OpenRun>,
     /// The last state of each ledger that has one here.
     pub(crate) states: BTreeMap<LedgerId, StateRecord>,
     pub(crate) freed: Vec<SegmentId>,
-    /// Sorted segments that were announced, in the order of the log among themselves.
+    /// The sorted segments that the commits record, in log order.
     pub(crate) sorted: Vec<SegmentId>,
-    /// Behind the last commit that is certain to have been durable, whole or damaged.
+    /// The end of the last commit that is certain to have been durable, whether it is intact or corrupt.
     pub(crate) end: u64,
-    /// Where the last commit lies that could be read, if only in part, and how long it is with its padding.
+    /// The offset and padded length of the last commit that could be read, at least in part.
     pub(crate) last_commit: Option<(u64, usize)>,
-    /// Of the last commit before `end`, also if nothing is left of it; one less than the first one's if there is none.
+    /// The sequence number of the last commit before `end`, even if that commit is unreadable. Without any commit, one
+    /// less than the first sequence number.
     pub(crate) last_sequence: u64,
-    /// Stretches before `end` that are not what was written.
+    /// The corrupt ranges before `end`.
     pub(crate) damaged: Vec<DamagedRange>,
-    /// A commit that was begun at `end` and is not whole: offset and length.
+    /// The offset and length of an incomplete commit at `end`.
     pub(crate) torn: Option<(u64, u64)>,
-    /// Who wrote to the last commits.
+    /// The ledgers that the last commits wrote to.
     pub(crate) trail: Trail,
     pub(crate) entries: u64,
     pub(crate) state_bytes: u64,
@@ -51,7 +52,7 @@ struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// Fewer than `len` bytes only at the end of the file.
+    /// Returns fewer than `len` bytes only at the end of the file.
     fn bytes(&mut self, offset: u64, len: usize) -> io::Result<&[u8]> {
         let is_inside = offset >= self.start && offset + len as u64 <= self.start + self.len as u64;
         if !is_inside {
@@ -68,19 +69,19 @@ impl Window<'_> {
     }
 }
 
-/// A record whose head is whole.
+/// A record whose head is intact.
 #[derive(Clone, Copy)]
 struct Record {
     head: RecordHead,
     offset: u64,
-    /// Whether the body is what was written.
+    /// Whether the body is intact.
     is_whole: bool,
 }
 
 struct Commit {
     header: CommitHeader,
     records: Vec<Record>,
-    /// Where there are no records to be told: from, to.
+    /// The byte ranges (start, end) in which no record can be decoded.
     gaps: Vec<(u64, u64)>,
 }
 
@@ -121,8 +122,8 @@ pub(crate) fn scan(
         let here = read_commit(&mut window, stamp, at, limit)?.filter(is_next);
         match here {
             Some(commit) if commit.is_whole() => take(&mut window, at, &commit, &mut scanned)?,
-            // A torn tail, or damage? Commits are written one after the other, each after the one before was synced. So if there is
-            // another one behind, whole or not, everything before it had been written whole.
+            // Distinguish a torn tail from corruption. A commit is written only after the previous one was fsynced, so
+            // if another commit follows, intact or not, everything before it had been written completely.
             broken => match find_commit(&mut window, stamp, at + BLOCK as u64, limit, next)? {
                 Some((found_at, found)) => {
                     let trail = trail_behind(&mut window, stamp, found_at, limit)?;
@@ -135,7 +136,7 @@ pub(crate) fn scan(
                     let begun = broken.map(|commit| u64::from(commit.header.len));
                     scanned.torn = match begun {
                         Some(len) => Some((at, len)),
-                        // Its header may be what is missing.
+                        // The commit's header may be the part that is missing.
                         None => has_record(&mut window, stamp, at)?.then_some((at, BLOCK as u64)),
                     };
                     break;
@@ -146,13 +147,14 @@ pub(crate) fn scan(
     Ok(scanned)
 }
 
-/// Whether there is a record where a commit at this place has its first one.
+/// Whether there is a record head where a commit at offset `at` would have its first record.
 fn has_record(window: &mut Window<'_>, stamp: &Stamp, at: u64) -> io::Result<bool> {
     let head = window.bytes(at + COMMIT_HEADER_LEN as u64, RECORD_HEAD_LEN)?;
     Ok(RecordHead::decode(head, stamp).is_some())
 }
 
-/// The first commit at or behind `from` that was begun after the one with this sequence number was durable.
+/// Finds the first commit at or after `from` that has a higher sequence number than `sequence`, or is an intact commit
+/// with that number.
 fn find_commit(
     window: &mut Window<'_>,
     stamp: &Stamp,
@@ -170,7 +172,7 @@ fn find_commit(
     Ok(None)
 }
 
-/// `None`: there is no commit header of this segment.
+/// Returns `None` if there is no commit header of this segment at `at`.
 fn read_commit(window: &mut Window<'_>, stamp: &Stamp, at: u64, limit: u64) -> io::Result<Option<Commit>> {
     let Some(header) = CommitHeader::decode(window.bytes(at, COMMIT_HEADER_LEN)?, stamp) else { return Ok(None) };
     let len = header.len as usize;
@@ -203,14 +205,14 @@ fn read_commit(window: &mut Window<'_>, stamp: &Stamp, at: u64, limit: u64) -> i
         _ => records.len() < header.records as usize,
     };
     if !is_consistent {
-        // The records of two commits that were both cut short, one over the other.
+        // These are the records of two torn commits, one written over the other.
         records.clear();
         gaps = vec![(at + COMMIT_HEADER_LEN as u64, at + len as u64)];
     }
     Ok(Some(Commit { header, records, gaps }))
 }
 
-/// The first trail at or behind `from` that is whole.
+/// Returns the first intact trail at or after `from`.
 fn trail_behind(window: &mut Window<'_>, stamp: &Stamp, from: u64, limit: u64) -> io::Result<Option<Trail>> {
     for at in (from..limit).step_by(BLOCK) {
         let Some(commit) = read_commit(window, stamp, at, limit)? else { continue };
@@ -222,7 +224,8 @@ fn trail_behind(window: &mut Window<'_>, stamp: &Stamp, from: u64, limit: u64) -
     Ok(None)
 }
 
-/// Whose records the commits at the end of the segment before were, as far as a segment's first commits can tell.
+/// Returns the ledgers that the previous segment's commits from `sequence` on wrote to, according to this segment's
+/// first trail.
 pub(crate) fn suspects_before(
     file: &Arc<dyn DiskFile>,
     stamp: &Stamp,
@@ -276,8 +279,8 @@ fn take(window: &mut Window<'_>, at: u64, commit: &Commit, scanned: &mut Scanned
     Ok(())
 }
 
-/// Takes what is still whole between `at` and `until`, and notes the rest as damaged. `trail` is the first whole one at or behind
-/// `until`.
+/// Applies the intact records between `at` and `until`, and records the rest as corrupt. `trail` is the first intact
+/// trail at or after `until`.
 fn salvage(
     window: &mut Window<'_>,
     at: u64,

@@ -1,8 +1,8 @@
-//! Reads what lies on the disk for a long time and verifies its checksums, before somebody misses it.
+//! Scrubbing: verifies the checksums of long-lived data before a client needs it.
 //!
-//! A pass takes the sealed segments one after the other: header, all commits, index. Whoever runs it gives a file that is read at a bounded
-//! rate. Entries whose bytes are damaged are answered with an error by the read itself; what a pass adds is that it is known while other
-//! bookies still have their copies.
+//! A pass checks the sealed segments one by one: header, all commits, and index. The caller supplies a rate-limited
+//! file. A normal read also detects a corrupt entry, but scrubbing finds the corruption while other bookies still have
+//! their replicas.
 
 use std::io;
 use std::sync::Arc;
@@ -21,14 +21,15 @@ use crate::scan::scan;
 use crate::sealed_runs::SealedRuns;
 use crate::state::{Index, Tier};
 
-/// How a storage looks for damage.
+/// The settings of background scrubbing.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScrubConfig {
-    /// What a pass reads at most, in each folder; with it a pass over 3 TB takes a week.
+    /// The read rate limit of a pass, per log directory. At the default rate, a pass over 3 TB takes a week.
     pub bytes_per_second: u64,
-    /// From the beginning of one pass to that of the next; a pass that takes longer is followed by the next one at once.
+    /// The time from the start of one pass to the start of the next. A pass that takes longer is followed by the next
+    /// immediately.
     pub interval: Duration,
-    /// From the start to the first pass. When passes were made is not remembered over restarts.
+    /// The time from startup to the first pass. The times of passes are not persisted across restarts.
     pub first_after: Duration,
 }
 
@@ -39,32 +40,32 @@ impl Default for ScrubConfig {
     }
 }
 
-/// Which part of a segment is damaged.
+/// Which part of a segment is corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DamagedPart {
-    /// The other segments say the same; nothing is lost.
+    /// The header. Other segments hold the same information, so no data is lost.
     Header,
-    /// The entries that are named with it are lost here.
+    /// The commits. The entries listed in the finding are lost on this bookie.
     Commits,
-    /// The commits say the same; reads are slower.
+    /// The index. It can be rebuilt from the commits, so reads are only slower.
     Index,
 }
 
-/// A stretch of a file that is not what was written.
+/// A corrupt range of a file, found by scrubbing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScrubFinding {
     pub file: String,
-    /// In bytes.
+    /// The start of the range in the file, in bytes.
     pub offset: u64,
-    /// In bytes.
+    /// The length of the range, in bytes.
     pub len: u64,
     pub part: DamagedPart,
-    /// Entries of ledgers that are not deleted, whose only copy here is damaged; sorted.
+    /// The entries of live ledgers whose only copy on this bookie is corrupt, sorted.
     pub entries: Vec<(LedgerId, EntryId)>,
 }
 
 impl ScrubFinding {
-    /// The ledgers with damaged entries, sorted.
+    /// The ledgers with corrupt entries, sorted.
     pub fn ledgers(&self) -> Vec<LedgerId> {
         let mut ledgers: Vec<LedgerId> = self.entries.iter().map(|(ledger, _)| *ledger).collect();
         ledgers.dedup();
@@ -72,7 +73,7 @@ impl ScrubFinding {
     }
 }
 
-/// A sealed segment, as it is known.
+/// A snapshot of the in-memory state of a sealed segment.
 struct Sealed {
     stamp: Stamp,
     file_bytes: u64,
@@ -89,10 +90,11 @@ impl BookieReader {
         state.segments.iter().filter(|(_, segment)| is_sealed(&segment.index)).map(|(id, _)| *id).collect()
     }
 
-    /// Verifies one sealed segment; `paced` puts a brake on its file. Nothing is found in a segment that was freed meanwhile.
+    /// Verifies one sealed segment. `throttle` wraps its file in a rate limiter. A segment that was freed meanwhile
+    /// yields no findings.
     ///
     /// # Errors
-    /// The file cannot be read, or the brake gave up.
+    /// The file cannot be read, or the rate limiter aborted the pass.
     pub(crate) fn scrub(
         &self,
         id: SegmentId,
@@ -100,7 +102,7 @@ impl BookieReader {
     ) -> io::Result<Vec<ScrubFinding>> {
         let Some(sealed) = self.sealed(id) else { return Ok(Vec::new()) };
         let found = self.verify(id, &sealed, paced);
-        // Once it is written anew its file looks like anything.
+        // A file that has been reused can hold anything, so its findings mean nothing.
         let is_still_there = self.sealed(id).is_some_and(|now| now.stamp == sealed.stamp);
         if is_still_there { found } else { Ok(Vec::new()) }
     }
@@ -124,12 +126,12 @@ impl BookieReader {
         };
         let mut found = Vec::new();
 
-        // Of whom it is, and the number of its first commit.
+        // The header's log number, generation and first sequence number.
         let header = match tier {
             Tier::Log => read_header(&file)?.ok().map(|header| (header.log, header.generation, header.first_sequence)),
             Tier::Sorted => match read_sorted_header(&file)? {
                 (Ok(header), false) => Some((header.log, header.generation, 1)),
-                // What its copy says is enough, but is one less.
+                // The backup copy of the header is enough for reads, but the lost redundancy is still reported.
                 (Ok(_) | Err(_), _) => None,
             },
         };
@@ -148,7 +150,7 @@ impl BookieReader {
 
         let is_indexed = read_index(&file, &sealed.stamp, sealed.file_bytes)?.is_some();
         if !is_indexed {
-            // Its summary or the footer that leads to it.
+            // The index summary, or the footer that locates it, is corrupt.
             let index = (sealed.end, sealed.file_bytes - sealed.end);
             found.push(finding(index, DamagedPart::Index, Vec::new()));
         }
@@ -167,7 +169,7 @@ impl BookieReader {
                 let from = u64::from(location.offset);
                 let at = ranges.iter().position(|(offset, len)| from < offset + len && *offset < location.end());
                 let Some(at) = at else { continue };
-                // What is damaged may be what leads to it, which a read does not need.
+                // The corruption may affect only the commit's framing, which a read does not need.
                 let record = read_aligned(&file, from, location.end())?;
                 if !is_record_of(&record, &sealed.stamp, location, ledger, entry) {
                     hit[at].push((ledger, entry));
@@ -180,7 +182,7 @@ impl BookieReader {
             found.push(finding(range, DamagedPart::Commits, entries));
         }
         if bad_tables > 0 && !scanned.damaged.is_empty() {
-            // Neither index nor commits can tell all that was there.
+            // Neither the index nor the commits list everything that the segment held.
             self.mark_damaged(&sealed.stamp, &scanned.damaged);
         }
         Ok(found)
@@ -193,11 +195,12 @@ impl BookieReader {
         Some(Sealed { stamp: segment.stamp, file_bytes: segment.file_bytes, end: segment.end, runs: runs.clone() })
     }
 
-    /// Whether the entry is wanted, and this segment may be where it is read.
+    /// Whether the entry is live and may be served from this segment.
     fn is_served_from(&self, ledger: LedgerId, entry: EntryId, segment: SegmentId) -> bool {
         let state = self.shared.state.read();
         let Some(found) = state.ledgers.get(&ledger).filter(|ledger| !ledger.deleted) else { return false };
-        // Written twice, it is read from the newer one. Only the end of the runs is looked at: an entry too many is reported, none too few.
+        // An entry that was written twice is read from the newer segment. Only the bounds of sealed runs are checked,
+        // so too many entries may be reported, but never too few.
         let newer = found.segments.iter().rev().take_while(|id| **id != segment);
         found.segments.contains(&segment)
             && !newer.filter_map(|id| state.segments.get(id)).any(|newer| match &newer.index {
@@ -220,13 +223,14 @@ impl BookieReader {
     }
 }
 
-/// `None`: it is not what was written.
+/// Returns `None` if the table is corrupt.
 fn read_table(file: &Arc<dyn DiskFile>, run: &SealedRun, stamp: &Stamp) -> io::Result<Option<Table>> {
     let bytes = read_aligned(file, run.table_at, run.table_at + run.table_len() as u64)?;
     Ok(Table::decode(&bytes, run, stamp))
 }
 
-/// Around the page cache, which may know better than the disk. Fewer bytes only at the end of the file.
+/// Reads around the page cache, which may hold a good copy of data that is corrupt on disk. Returns fewer bytes only at
+/// the end of the file.
 fn read_aligned(file: &Arc<dyn DiskFile>, start: u64, end: u64) -> io::Result<Vec<u8>> {
     let from = start / BLOCK as u64 * BLOCK as u64;
     let mut blocks = AlignedBuf::zeroed(round_up(end - from) as usize);

@@ -1,7 +1,7 @@
-//! The ledgers of a sealed segment, as memory holds them.
+//! The compact in-memory form of a sealed segment's runs.
 //!
-//! There is a row for each ledger in each segment, for as long as that lives: a backlog over ten thousand topics has millions. So they are
-//! packed into some 15 bytes each, as differences, and a look-up unpacks a few.
+//! Each segment has one row per ledger for as long as the segment exists, so a backlog over ten thousand topics has
+//! millions of rows. Rows are therefore delta-encoded into about 15 bytes each, and a lookup decodes a few of them.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::{Buf, BufMut};
@@ -9,10 +9,12 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use crate::index::SealedRun;
 
-/// So many rows lie behind each other, each as the difference to the one before.
+/// The number of rows per group. Within a group, each row is encoded as the difference to the previous one.
 const GROUP_ROWS: usize = 8;
 
-/// Invariant: sorted by ledger.
+/// The runs of one sealed segment.
+///
+/// Invariant: the rows are sorted by ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SealedRuns {
     /// The first ledger of each group, and where its row begins.
@@ -20,7 +22,7 @@ pub(crate) struct SealedRuns {
     rows: Box<[u8]>,
 }
 
-/// What the next row of a group is counted from.
+/// The values that the next row of a group is delta-encoded against.
 #[derive(Clone, Copy)]
 struct Before {
     ledger: LedgerId,
@@ -28,7 +30,7 @@ struct Before {
 }
 
 impl SealedRuns {
-    /// Each ledger once.
+    /// Each ledger must occur only once in `runs`.
     pub(crate) fn new(mut runs: Vec<(LedgerId, SealedRun)>) -> SealedRuns {
         runs.sort_unstable_by_key(|(ledger, _)| *ledger);
         let mut rows = Vec::with_capacity(16 * runs.len());
@@ -48,12 +50,12 @@ impl SealedRuns {
         (found == ledger).then_some(run)
     }
 
-    /// How many there are, or a few more.
+    /// The number of rows, rounded up to a whole group.
     pub(crate) fn rows(&self) -> usize {
         self.groups.len() * GROUP_ROWS
     }
 
-    /// By ledger.
+    /// Iterates in order of ledger id.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (LedgerId, SealedRun)> {
         (0..self.groups.len()).flat_map(|group| self.group(group))
     }
@@ -65,7 +67,7 @@ impl SealedRuns {
     }
 }
 
-/// Differences wrap, so that any value comes back as it was.
+/// Differences use wrapping arithmetic, so that every value round-trips.
 fn pack(ledger: LedgerId, run: &SealedRun, before: &mut Before, rows: &mut Vec<u8>) {
     let numbers = [
         ledger.0.wrapping_sub(before.ledger.0) as u64,
@@ -82,7 +84,7 @@ fn pack(ledger: LedgerId, run: &SealedRun, before: &mut Before, rows: &mut Vec<u
 }
 
 fn unpack(before: &mut Before, rows: &mut &[u8]) -> (LedgerId, SealedRun) {
-    let mut next = || decode_varint(rows).expect("they were packed here");
+    let mut next = || decode_varint(rows).expect("the rows were encoded by `pack`");
     let ledger = LedgerId(before.ledger.0.wrapping_add(next() as i64));
     let first = EntryId(next() as i64);
     let last = EntryId(first.0.wrapping_add(next() as i64));

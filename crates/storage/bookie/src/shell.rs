@@ -1,4 +1,5 @@
-//! The threads around the core and around compaction: a bounded queue in front of the core, nothing else.
+//! The driver of the state machine and the compactor: their two threads, and a bounded queue in front of the state
+//! machine.
 
 mod log;
 mod pace;
@@ -23,9 +24,9 @@ use crate::{
     LastAddConfirmed, LogEnd, OpenError, Priority, Recovered, Request, Stats,
 };
 
-/// A bookie in this process: posts requests to its log thread, reads on the caller's.
+/// An in-process bookie. Requests are posted to its log thread; reads run on the caller's thread.
 ///
-/// [`Bookie::close`] drains and stops it; dropping it does the same.
+/// [`Bookie::close`] drains and stops it, and so does dropping it.
 pub struct Bookie {
     reader: BookieReader,
     queue: Arc<Queue>,
@@ -43,7 +44,7 @@ impl Bookie {
         Bookie::open_on(config, disk.clone(), disk)
     }
 
-    /// The same with the sorted tier on another disk.
+    /// Like [`Bookie::open`], with the sorted tier on another disk.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -55,8 +56,8 @@ impl Bookie {
         Bookie::start(BookieCore::open_on(config, disk, sorted_disk)?)
     }
 
-    /// As [`Bookie::open`] for a log that is there, which is read at once, but not changed before `is_wanted` has answered. That may
-    /// block, and is asked more than once.
+    /// Like [`Bookie::open`] for an existing log, which is read immediately but not changed until `may_proceed` has
+    /// returned true. `may_proceed` may block and is called more than once.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -73,7 +74,7 @@ impl Bookie {
         let reader = core.reader();
         let queue = Arc::new(Queue::new(&reader.shared.config));
         let compactor = core.compactor();
-        // The log thread takes the log out of the queue before it ends, so this is no circle.
+        // The log thread takes the log out of the queue before it ends, so this reference cycle does not leak.
         let to_wake = queue.clone();
         reader.shared.compaction.wake_log_with(move || to_wake.tick());
         let stops = Arc::new(AtomicBool::new(false));
@@ -95,8 +96,8 @@ impl Bookie {
         Ok((bookie, recovered))
     }
 
-    /// Posts an add. Never blocks; the end comes through `sink`, from the log thread, or at once from this one if the queue is full or the
-    /// bookie closed.
+    /// Posts an add and never blocks. The result is delivered to `sink` from the log thread, or immediately from this
+    /// thread if the queue is full or the bookie is closed.
     pub fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
         self.post(Request::Add { priority: Priority::of(&op), op, sink: sink.clone() });
     }
@@ -106,8 +107,9 @@ impl Bookie {
         self.queue.post(adds(ops, sink));
     }
 
-    /// The same for a caller that has nothing else to do, and may wait for the disk: a few small adds to an idle log whose commits
-    /// have just been quick are committed on this thread. That spares two wake-ups, which cost more than half as much as the commit.
+    /// Like [`Bookie::add_all`], for a caller that has nothing else to do and may block on the disk. A few small adds
+    /// to an idle log whose recent commits were fast are committed on the calling thread. That saves two wake-ups,
+    /// which together cost more than half as much as the commit.
     pub fn add_all_at_leisure(&self, ops: impl IntoIterator<Item = AddOp>, sink: &Arc<dyn AddSink>) {
         log::post_or_commit(&self.queue, adds(ops, sink));
     }
@@ -117,7 +119,8 @@ impl Bookie {
         self.queue.post([request]);
     }
 
-    /// Posts a request without waking the log thread; the caller answers a refused one and calls [`Bookie::wake_up`].
+    /// Posts a request without waking the log thread. The caller must fail a refused request and call
+    /// [`Bookie::wake_up`].
     pub(crate) fn push(&self, request: Request) -> Option<Refused> {
         self.queue.lock().push([request]).pop()
     }
@@ -126,39 +129,43 @@ impl Bookie {
         self.queue.wake(&mut self.queue.lock());
     }
 
-    /// Fences the ledger, making it known if it was not. Blocks until the fence is durable.
+    /// Fences the ledger, creating it if it is unknown. Blocks until the fence is durable.
     ///
     /// # Errors
-    /// [`BookieError::Unauthorized`], [`BookieError::NoLedger`] (deleted), [`BookieError::ReadOnly`], [`BookieError::WriteFailed`] (outcome
-    /// unknown; no add is accepted either way), and those of [`BookieReader::read`] about the last entry.
+    /// [`BookieError::Unauthorized`], [`BookieError::NoLedger`] (deleted), [`BookieError::ReadOnly`],
+    /// [`BookieError::WriteFailed`] (outcome unknown; no add is accepted either way), and those of
+    /// [`BookieReader::read`] for the last entry.
     pub fn fence(&self, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
         self.wait(ledger, |done| Request::Fence { ledger, key, done })?;
         self.reader.fenced(ledger)
     }
 
-    /// Stores an explicit LAC blob, as on the wire. Blocks until it is durable.
+    /// Stores an explicit LAC blob in wire format. Blocks until it is durable.
     ///
     /// # Errors
-    /// As [`Bookie::fence`], and [`BookieError::BadRequest`].
+    /// Those of [`Bookie::fence`], and [`BookieError::BadRequest`].
     pub fn write_lac(&self, ledger: LedgerId, key: MasterKey, blob: Bytes) -> Result<(), BookieError> {
         self.wait(ledger, |done| Request::WriteLac { ledger, key, blob, done })
     }
 
-    /// Keeps a number for whoever keeps his data beside the log, in place of the one before. Blocks until it is durable.
+    /// Stores one number for a component that keeps its own data beside the log, such as the metadata store's commit
+    /// count. Replaces the previous number and blocks until it is durable.
     ///
     /// # Errors
-    /// As [`Bookie::delete`], and [`BookieError::Gone`] once the bookie is closed.
+    /// Those of [`Bookie::delete`], and [`BookieError::Gone`] once the bookie is closed.
     pub fn keep_number(&self, number: u64) -> Result<(), BookieError> {
         let blob = [NUMBER_KEEPER.0.to_be_bytes(), number.to_be_bytes()].concat();
         self.write_lac(NUMBER_KEEPER, MasterKey([0; 20]), blob.into())
     }
 
-    /// What [`Bookie::keep_number`] was last given; 0 if nothing. After damage of the log it may be an earlier one.
+    /// Returns the number last passed to [`Bookie::store_counter`], or 0 if there is none. After corruption of the log
+    /// it may be an earlier value.
     pub fn kept_number(&self) -> u64 {
         self.reader.read_lac(NUMBER_KEEPER).map_or(0, |lac| lac.last_add_confirmed.0.max(0).cast_unsigned())
     }
 
-    /// Marks the ledger as deleted; its entries die. Blocks until the mark is durable. Deleting an unknown ledger is no error.
+    /// Deletes the ledger, which makes its entries dead. Blocks until the tombstone is durable. Deleting an unknown
+    /// ledger is not an error.
     ///
     /// # Errors
     /// [`BookieError::ReadOnly`], [`BookieError::WriteFailed`].
@@ -166,10 +173,10 @@ impl Bookie {
         self.wait(ledger, |done| Request::Delete { ledger, done })
     }
 
-    /// Blocks until all that was posted about the ledger before is durable, or was answered with an error.
+    /// Blocks until all earlier requests for the ledger are durable or have failed.
     ///
     /// # Errors
-    /// [`BookieError::WriteFailed`] (something of it may be lost), [`BookieError::Gone`].
+    /// [`BookieError::WriteFailed`] (some of those requests may be lost), [`BookieError::Gone`].
     pub fn force(&self, ledger: LedgerId) -> Result<(), BookieError> {
         self.wait(ledger, |done| Request::Force { ledger, done })
     }
@@ -177,7 +184,7 @@ impl Bookie {
     /// See [`BookieReader::read`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::read`].
     pub fn read(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, BookieError> {
         self.reader.read(ledger, entry)
     }
@@ -185,7 +192,7 @@ impl Bookie {
     /// See [`BookieReader::read_many`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::read_many`].
     pub fn read_many(
         &self,
         ledger: LedgerId,
@@ -199,7 +206,7 @@ impl Bookie {
     /// See [`BookieReader::last_entry`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::last_entry`].
     pub fn last_entry(&self, ledger: LedgerId) -> Result<EntryId, BookieError> {
         self.reader.last_entry(ledger)
     }
@@ -207,7 +214,7 @@ impl Bookie {
     /// See [`BookieReader::read_lac`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::read_lac`].
     pub fn read_lac(&self, ledger: LedgerId) -> Result<LastAddConfirmed, BookieError> {
         self.reader.read_lac(ledger)
     }
@@ -215,7 +222,7 @@ impl Bookie {
     /// See [`BookieReader::list_entries`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::list_entries`].
     pub fn list_entries(&self, ledger: LedgerId) -> Result<Vec<EntryRun>, BookieError> {
         self.reader.list_entries(ledger)
     }
@@ -225,7 +232,7 @@ impl Bookie {
         self.reader.ledgers()
     }
 
-    /// Whether adds are refused at the moment: the disk is full or fails.
+    /// Whether adds are currently refused because the disk is full or failing.
     pub fn is_read_only(&self) -> bool {
         self.reader.shared.counters.read_only.load(Ordering::Relaxed) != 0
     }
@@ -265,7 +272,8 @@ impl Bookie {
         self.reader.compaction_status()
     }
 
-    /// Takes no more requests, finishes those that were posted, and stops the log thread. Everything answered is durable. Reads go on.
+    /// Stops accepting requests, finishes the posted ones, and stops the threads. Everything that was acknowledged is
+    /// durable. Reads continue to work.
     pub fn close(&self) {
         self.stops.store(true, Ordering::Release);
         self.reader.shared.compaction.raise();
@@ -287,7 +295,7 @@ impl Bookie {
     fn wait(&self, ledger: LedgerId, request: impl FnOnce(crate::Done) -> Request) -> Result<(), BookieError> {
         let (sender, receiver) = mpsc::sync_channel(1);
         self.post(request(Box::new(move |result| {
-            // A caller that no longer listens is none.
+            // It does not matter if the caller has stopped waiting.
             let _ = sender.send(result);
         })));
         receiver.recv().unwrap_or(Err(BookieError::Gone { ledger }))
@@ -310,12 +318,12 @@ fn adds(ops: impl IntoIterator<Item = AddOp>, sink: &Arc<dyn AddSink>) -> impl I
     ops.into_iter().map(|op| Request::Add { priority: Priority::of(&op), op, sink: sink.clone() })
 }
 
-/// Merges, on a thread of its own: whatever it waits for, no commit waits for it.
+/// The compaction thread. It is separate from the log thread so that no commit waits for compaction's I/O.
 fn run_compaction(mut compactor: Compactor, reader: &BookieReader, stops: &AtomicBool) {
-    #[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+    #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
     let began = Instant::now();
     while !stops.load(Ordering::Acquire) {
-        #[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+        #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
         let (now, unix) = (Instant::now(), SystemTime::now());
         let unix_ms = unix.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
         let wait = compactor.step(CompactionNow { monotonic: now.duration_since(began), unix_ms });

@@ -1,8 +1,8 @@
-//! The header of a sorted segment: what compaction writes, in the sorted tier's folder.
+//! The header of a sorted segment, the kind of file that compaction writes to the sorted tier's directory.
 //!
-//! A sorted segment is laid out as a segment of the log (`format.rs`): header, commits, index, footer. Its commits hold entries only, in
-//! the order of ledger and entry, and are numbered from 1. A copy of the header lies before the footer. It is written once, under another
-//! name, and gets its own when all of it is durable.
+//! A sorted segment has the same layout as a log segment (`format.rs`): header, commits, index, footer. Its commits
+//! hold only entries, ordered by ledger and entry, and are numbered from 1. A backup copy of the header precedes the
+//! footer. The file is written once under a temporary name, and is renamed when all of it is durable.
 //!
 //! | offset | size | field |
 //! |---|---|---|
@@ -10,13 +10,13 @@
 //! | 8 | 4 | format version |
 //! | 12 | 4 | CRC-32C of the whole block with this field as zero |
 //! | 16 | 8 | log |
-//! | 24 | 8 | generation; drawn from the same numbers as those of the log's segments |
+//! | 24 | 8 | generation, allocated from the same sequence as those of log segments |
 //! | 32 | 8 | oldest: no record in it was written before this segment of the log |
-//! | 40 | 8 | age: every other segment with a higher age holds newer records, with a lower one older ones |
+//! | 40 | 8 | age: segments with a higher age hold newer records, those with a lower age older ones |
 //! | 48 | 8 | length of the file |
 //! | 56 | 4 | number of ranges |
 //! | 60 | 4 | number of commits |
-//! | 64 | 16 each | ranges of the generations whose records it took over: first, last |
+//! | 64 | 16 each | ranges of the generations of its source segments: first, last |
 
 use disk::BLOCK;
 
@@ -27,7 +27,7 @@ use crate::format::{
 
 const MAGIC: [u8; 8] = *b"HULSESRT";
 
-/// Sources that a header has room for, however their ids are strewn.
+/// The number of sources that always fit into a header, even if no two of their ids are consecutive.
 pub(crate) const MAX_SOURCES: usize = MAX_RANGES;
 
 /// The first block of a sorted segment.
@@ -38,16 +38,16 @@ pub(crate) struct SortedHeader {
     pub(crate) oldest: SegmentId,
     pub(crate) age: SegmentId,
     pub(crate) file_bytes: u64,
-    /// Which is the number of the last one, too; below 2^32.
+    /// The number of commits, which is also the sequence number of the last one. Below 2^32.
     pub(crate) commits: u64,
-    /// Sorted.
+    /// The segments that this one was merged from, sorted.
     pub(crate) sources: Vec<SegmentId>,
 }
 
 impl SortedHeader {
     pub(crate) fn encode(&self, block: &mut [u8]) {
         let ranges = ranges_of(&self.sources);
-        assert!(ranges.len() <= MAX_RANGES, "no more sources are taken than fit");
+        assert!(ranges.len() <= MAX_RANGES, "a merge has at most MAX_SOURCES sources");
         block[..BLOCK].fill(0);
         block[0..8].copy_from_slice(&MAGIC);
         block[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());

@@ -1,4 +1,5 @@
-//! What the log holds, in memory: ledgers, segments and who mentions whom. Plain data; no I/O, no locks.
+//! The log's in-memory state: ledgers, segments, and which segments hold records of which ledgers. Plain data, without
+//! I/O or locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -17,30 +18,31 @@ use crate::recent::Recent;
 use crate::sealed_runs::SealedRuns;
 use crate::sorted::{SortedHeader, sorted_name};
 
-/// No ledger of anybody: the log keeps a number in its explicit LAC. Nobody is told of it, and nobody misses a record of it.
+/// A reserved ledger whose explicit LAC holds the number of `Bookie::store_counter`. It is hidden from ledger listings
+/// and is not tracked in trails.
 pub(crate) const NUMBER_KEEPER: LedgerId = LedgerId(i64::MAX);
 
-/// One ledger.
+/// The in-memory state of one ledger.
 #[derive(Debug)]
 pub(crate) struct Ledger {
-    /// `None`: the log has entries of this ledger but has lost the record with its key.
+    /// The master key, or `None` if the log has entries of this ledger but has lost the record with its key.
     pub(crate) key: Option<MasterKey>,
     pub(crate) fenced: bool,
     pub(crate) deleted: bool,
-    /// Boxed: few ledgers have one.
+    /// The explicit LAC blob, boxed because few ledgers have one.
     pub(crate) explicit_lac: Option<Box<Bytes>>,
     /// The highest LAC in the headers of its entries.
     pub(crate) header_lac: EntryId,
     pub(crate) last: EntryId,
-    /// A place that is not behind the record of `last`, mostly its own.
+    /// The position of the record of `last`, or some position before it.
     pub(crate) last_at: (SegmentId, u32),
-    /// Segments with entries of it, by age, oldest first; empty once deleted.
+    /// The segments with entries of this ledger, oldest first. Empty once the ledger is deleted.
     pub(crate) segments: Vec<SegmentId>,
-    /// Of these.
+    /// How far the entry ranges of `segments` overlap.
     pub(crate) overlap: Overlap,
-    /// How many segments that may come back after a crash hold any record of it.
+    /// The number of segments that hold any record of this ledger, including freed ones that a crash could bring back.
     pub(crate) holders: u32,
-    /// The segment with the durable record of the state above; `None` while there is no such record.
+    /// The segment with the durable record of the ledger's current state, or `None` while there is no such record.
     pub(crate) saved_in: Option<SegmentId>,
 }
 
@@ -67,9 +69,9 @@ impl Ledger {
         explicit.map_or(self.header_lac, |lac| lac.max(self.header_lac))
     }
 
-    /// `None`: nothing is known that a record could hold.
+    /// Returns the ledger's state record, or `None` if its master key is unknown and it is not deleted.
     pub(crate) fn record(&self, ledger: LedgerId) -> Option<StateRecord> {
-        // Nobody asks for the key of a deleted ledger, so a mark can be written without it.
+        // The key of a deleted ledger is never checked, so a tombstone can be written without it.
         let key = self.key.or(self.deleted.then_some(MasterKey([0; 20])))?;
         let explicit_lac = self.explicit_lac.as_deref().cloned().filter(|_| !self.deleted);
         Some(StateRecord { ledger, key, fenced: self.fenced, deleted: self.deleted, explicit_lac })
@@ -81,41 +83,42 @@ pub(crate) fn lac_of_blob(blob: &[u8]) -> Option<EntryId> {
     Some(EntryId(i64::from_be_bytes(blob.get(8..16)?.try_into().ok()?)))
 }
 
-/// Where the entries of one segment are looked up.
+/// The index of one segment.
 #[derive(Debug)]
 pub(crate) enum Index {
-    /// In memory.
+    /// The whole index is in memory.
     Open(FxHashMap<LedgerId, OpenRun>),
-    /// In the file; here only where.
+    /// The tables are in the file; memory holds only their locations.
     Sealed(SealedRuns),
 }
 
-/// Where a segment lies.
+/// The tier that a segment belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Tier {
-    /// In the log's folder: as it was added.
+    /// In the log's directory, with entries in the order in which they were added.
     Log,
-    /// In the sorted tier's folder: by ledger and entry.
+    /// In the sorted tier's directory, with entries ordered by ledger and entry.
     Sorted,
 }
 
-/// What compaction makes of a segment.
+/// A segment's role in compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
     Normal,
-    /// It is being read: not to be freed, even if it dies meanwhile.
+    /// A merge is using the segment, so it must not be freed even if it becomes dead meanwhile.
     Source,
-    /// A durable sorted segment holds what lived in it. Its entries are dead, its states are not.
+    /// A durable sorted segment holds this segment's live entries. Its own entries are dead, but its state records are
+    /// not.
     Superseded,
-    /// It could not be read as a whole: it stays until everything in it is dead.
+    /// The segment could not be read completely. It stays until everything in it is dead.
     Quarantined,
 }
 
-/// What a segment holds altogether, dead or alive.
+/// The number and size of a segment's entries, dead or live.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) entries: u64,
-    /// Length of their records.
+    /// The total length of the entries' records.
     pub(crate) bytes: u64,
 }
 
@@ -128,15 +131,16 @@ impl Totals {
     }
 }
 
-/// One segment that holds, or takes, commits.
+/// The in-memory state of one segment, sealed or active.
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) stamp: Stamp,
     pub(crate) tier: Tier,
     pub(crate) role: Role,
-    /// Of two segments with the same entry, the one with the higher age has the newer one. In the log that is the id.
+    /// If two segments hold the same entry, the one with the higher age has the newer version. The age of a log segment
+    /// is its id.
     pub(crate) age: SegmentId,
-    /// No record in it was written before this segment of the log.
+    /// No record in this segment was first written before this log segment.
     pub(crate) oldest: SegmentId,
     pub(crate) file_bytes: u64,
     /// Where its commits end.
@@ -145,10 +149,11 @@ pub(crate) struct Segment {
     pub(crate) index: Index,
     /// Length of the records of entries whose ledgers are not deleted.
     pub(crate) live_bytes: u64,
-    /// Of a segment that takes no more commits.
+    /// Valid only once the segment receives no more commits.
     pub(crate) totals: Totals,
     /// Ledgers with a state record in it, current or not.
     pub(crate) states: BTreeSet<LedgerId>,
+    /// The ranges of the file that are known to be corrupt.
     pub(crate) damaged: Vec<DamagedRange>,
 }
 
@@ -180,7 +185,7 @@ impl Segment {
         }
     }
 
-    /// The name in its tier's folder.
+    /// The file name within the tier's directory.
     pub(crate) fn file_name(&self) -> String {
         match self.tier {
             Tier::Log => file_name(self.stamp.generation),
@@ -188,7 +193,7 @@ impl Segment {
         }
     }
 
-    /// Orders segments by the age of what they hold.
+    /// The key that orders segments from oldest to newest content.
     pub(crate) fn by_age(&self) -> (SegmentId, SegmentId) {
         (self.age, self.stamp.generation)
     }
@@ -197,7 +202,7 @@ impl Segment {
         self.bounds(ledger).is_some()
     }
 
-    /// The first and the last entry of the ledger in it; there may be gaps between them.
+    /// The ledger's first and last entry in this segment. There may be gaps between them.
     fn bounds(&self, ledger: LedgerId) -> Option<EntryRun> {
         match &self.index {
             Index::Open(runs) => runs.get(&ledger).map(|run| EntryRun { first: run.first, last: run.last }),
@@ -212,7 +217,7 @@ impl Segment {
         }
     }
 
-    /// Those with entries in it.
+    /// The ledgers with entries in this segment.
     pub(crate) fn ledgers(&self) -> Box<dyn Iterator<Item = LedgerId> + '_> {
         match &self.index {
             Index::Open(runs) => Box::new(runs.keys().copied()),
@@ -220,7 +225,7 @@ impl Segment {
         }
     }
 
-    /// About how many ledgers it mentions.
+    /// The approximate number of ledgers with records in this segment.
     pub(crate) fn rows(&self) -> usize {
         let runs = match &self.index {
             Index::Open(runs) => runs.len(),
@@ -229,7 +234,7 @@ impl Segment {
         runs + self.states.len()
     }
 
-    /// The index is complete. Returns the one before.
+    /// Installs the complete index and returns the previous one.
     pub(crate) fn set_index(&mut self, index: Index) -> Index {
         self.totals = match &index {
             Index::Open(runs) => Totals::of(runs.values().map(|run| (run.table.len() as u64, run.bytes))),
@@ -249,25 +254,25 @@ impl Segment {
     }
 }
 
-/// A place where an entry is, or may be.
+/// A location where an entry is, or may be.
 #[derive(Clone, Debug)]
 pub(crate) enum Candidate {
     InMemory(Bytes),
     At(Stamp, Location),
-    /// Only the table in the file can tell.
+    /// The entry may be in this run; the run's table in the file must be consulted.
     Ask(Stamp, SealedRun),
 }
 
-/// The whole log.
+/// The in-memory state of the whole log.
 #[derive(Debug)]
 pub(crate) struct LogState {
     pub(crate) ledgers: FxHashMap<LedgerId, Ledger>,
     pub(crate) segments: BTreeMap<SegmentId, Segment>,
-    /// Deleted ledgers whose mark is not durable: its commit is on its way, or has failed.
+    /// Deleted ledgers whose tombstone is not durable yet, because its commit is in flight or has failed.
     pub(crate) unmarked: BTreeSet<LedgerId>,
-    /// Sorted segments that the log does not know of yet.
+    /// Sorted segments that are not recorded in the log yet.
     pub(crate) unannounced: BTreeSet<SegmentId>,
-    /// Every segment with damaged stretches is among them.
+    /// Contains at least every segment that has corrupt ranges.
     pub(crate) damaged: BTreeSet<SegmentId>,
     pub(crate) recent: Recent,
 }
@@ -284,17 +289,17 @@ impl LogState {
         }
     }
 
-    /// Those that are not deleted.
+    /// The ledgers that are not deleted.
     pub(crate) fn ledgers(&self) -> impl Iterator<Item = LedgerId> {
         let alive = self.ledgers.iter().filter(|(id, ledger)| !ledger.deleted && **id != NUMBER_KEEPER);
         alive.map(|(id, _)| *id)
     }
 
-    /// The last state record of a ledger in a segment that was found at start, and is in `segments` already.
+    /// Applies a ledger's last state record in a segment found at startup. The segment must already be in `segments`.
     pub(crate) fn apply_state(&mut self, segment: SegmentId, record: &StateRecord) {
         let Some(ledger) = self.ledgers.get_mut(&record.ledger) else { return };
         if ledger.deleted && !record.deleted {
-            // Somebody made a ledger of this name after the mark of the former one had become needless.
+            // The ledger id was reused after the former ledger's tombstone was no longer needed.
             *ledger = Ledger { holders: ledger.holders, ..Ledger::new(None) };
         }
         ledger.key = Some(record.key);
@@ -306,7 +311,7 @@ impl LogState {
         }
     }
 
-    /// From now on the entries of the ledger are dead. Saving that is the caller's business.
+    /// Makes the ledger's entries dead. The caller must write the tombstone.
     pub(crate) fn mark_deleted(&mut self, id: LedgerId) {
         let Some(ledger) = self.ledgers.get_mut(&id) else { return };
         ledger.deleted = true;
@@ -317,7 +322,7 @@ impl LogState {
         }
     }
 
-    /// An entry's record in a segment whose index is open is durable.
+    /// Indexes an entry whose record has become durable in a segment with an open index.
     pub(crate) fn apply_entry(
         &mut self,
         segment: SegmentId,
@@ -332,7 +337,7 @@ impl LogState {
         let Some(found) = self.segments.get_mut(&segment) else { return };
         let Index::Open(runs) = &mut found.index else { return };
         runs.entry(id).or_insert_with(OpenRun::new).insert(entry, lac, location, record_bytes);
-        // An add and the deletion of its ledger may share a commit: then it is dead on arrival.
+        // An add may share a commit with the deletion of its ledger, in which case the entry is dead from the start.
         if !ledger.deleted {
             found.live_bytes += record_bytes;
             ledger.overlap.note(entry, ledger.last);
@@ -347,7 +352,8 @@ impl LogState {
         }
     }
 
-    /// A whole run, found in a segment at start. The segment is in `segments` already, and newer than all before.
+    /// Applies a whole run found at startup. The segment must already be in `segments` and be newer than all segments
+    /// applied before.
     pub(crate) fn apply_run(&mut self, segment: SegmentId, id: LedgerId, run: FoundRun) {
         let ledger = self.ledgers.entry(id).or_insert_with(|| Ledger::new(None));
         let Some(found) = self.segments.get_mut(&segment) else { return };
@@ -367,7 +373,8 @@ impl LogState {
         found.live_bytes += run.bytes;
     }
 
-    /// A durable sorted segment, already in `segments` and counted among the ledger's holders, holds what these sources held of the ledger.
+    /// Switches a ledger from the merge's sources to the sorted segment, which must be durable, in `segments`, and
+    /// already counted among the ledger's holders.
     pub(crate) fn move_run(&mut self, id: LedgerId, sorted: SegmentId, sources: &BTreeSet<SegmentId>) {
         let Some(ledger) = self.ledgers.get_mut(&id).filter(|ledger| !ledger.deleted) else { return };
         let moved: Vec<SegmentId> = ledger.segments.extract_if(.., |segment| sources.contains(segment)).collect();
@@ -389,7 +396,7 @@ impl LogState {
         ledger.segments.insert(at, sorted);
     }
 
-    /// Those with entries of the ledger whose [ages](Segment::by_age) are among these, oldest first.
+    /// Returns the ledger's segments whose [ages](Segment::by_age) are in this range, oldest first.
     pub(crate) fn segments_of(&self, ledger: &Ledger, ages: RangeInclusive<(SegmentId, SegmentId)>) -> Vec<&Segment> {
         let age = |id: &SegmentId| self.segments.get(id).map(Segment::by_age);
         debug_assert!(ledger.segments.iter().filter_map(age).is_sorted());
@@ -398,7 +405,7 @@ impl LogState {
         ids.iter().filter_map(|id| self.segments.get(id)).filter(|segment| ages.contains(&segment.by_age())).collect()
     }
 
-    /// All segments at this moment.
+    /// Returns the ids of all current segments.
     pub(crate) fn alive(&self) -> Alive {
         let of = |tier| self.segments.iter().filter(move |(_, segment)| segment.tier == tier).map(|(id, _)| *id);
         Alive { log: of(Tier::Log).collect(), sorted: of(Tier::Sorted).collect() }
@@ -416,7 +423,8 @@ impl LogState {
         self.segments.insert(id, segment);
     }
 
-    /// Counts the segment among those that hold records of the ledger; to be called before the record is put into its index.
+    /// Counts the segment as a holder of the ledger's records. Must be called before the record is added to the
+    /// segment's index.
     pub(crate) fn mention(&mut self, segment: SegmentId, id: LedgerId) {
         let ledger = self.ledgers.entry(id).or_insert_with(|| Ledger::new(None));
         if self.segments.get(&segment).is_some_and(|segment| !segment.mentions(id)) {
@@ -424,7 +432,8 @@ impl LogState {
         }
     }
 
-    /// A segment that mentioned these ledgers will not come back, whatever happens.
+    /// Records that a segment with records of these ledgers is durably gone. Deleted ledgers without any other holder
+    /// are forgotten.
     pub(crate) fn segment_is_gone(&mut self, mentioned: &[LedgerId]) {
         for id in mentioned {
             let Some(ledger) = self.ledgers.get_mut(id) else { continue };
@@ -436,10 +445,10 @@ impl LogState {
         }
     }
 
-    /// Where to look for an entry, best place first.
+    /// Returns where to look for an entry, newest location first.
     ///
     /// # Errors
-    /// [`BookieError::NoLedger`] and what [`LogState::absence`] says.
+    /// [`BookieError::NoLedger`], and the errors of [`LogState::missing_entry_error`].
     pub(crate) fn candidates(&self, id: LedgerId, entry: EntryId) -> Result<Vec<Candidate>, BookieError> {
         let Some(ledger) = self.ledgers.get(&id).filter(|ledger| !ledger.deleted) else {
             return Err(self.absence(id, entry));
@@ -472,8 +481,8 @@ impl LogState {
         if found.is_empty() { Err(self.absence(id, entry)) } else { Ok(found) }
     }
 
-    /// What to answer when an entry is not in any index. "No such entry" is a proof that ledger recovery acts on, so it is not given
-    /// where a damaged stretch of the log may have held the entry.
+    /// Returns the error for an entry that is in no index. Ledger recovery treats "no such entry" as proof of absence,
+    /// so that error is never returned if a corrupt range of the log may have held the entry.
     pub(crate) fn absence(&self, id: LedgerId, entry: EntryId) -> BookieError {
         let ledger = match self.ledgers.get(&id) {
             Some(Ledger { deleted: true, .. }) => return BookieError::NoLedger { ledger: id },
@@ -481,16 +490,16 @@ impl LogState {
             None => {
                 return match self.damage_suspecting(id).next() {
                     Some((segment, range)) => {
-                        let detail = format!("{} is damaged at offset {}", segment.file_name(), range.offset);
+                        let detail = format!("segment {} is corrupt at offset {}", segment.file_name(), range.offset);
                         BookieError::UnknownLedgerState { ledger: id, detail: detail.into() }
                     }
                     None => BookieError::NoLedger { ledger: id },
                 };
             }
         };
-        // A ledger's entries are written in order: the damaged records of entries behind its last one were the next ones, and a stretch of
-        // the log before it held none of them. What was moved may have come from anywhere. An index in the file knows all that its segment
-        // holds, damaged or not.
+        // A ledger's entries are written in order. Corrupt entry records after its last known entry were therefore its
+        // next entries, and corrupt log ranges before that entry held none of them. A sorted segment may hold entries
+        // from any position. An index in the file lists everything that its segment holds, corrupt or not.
         let is_behind_last = |segment: &Segment, range: &DamagedRange| {
             (segment.stamp.generation, range.offset) >= (ledger.last_at.0, u64::from(ledger.last_at.1))
         };
@@ -501,13 +510,13 @@ impl LogState {
             range.content != Content::State && (segment.tier == Tier::Sorted || is_behind_last(segment, range))
         };
         let unindexed = || self.damage_suspecting(id).filter(|(segment, _)| matches!(segment.index, Index::Open(_)));
-        // For the highest entry of an empty ledger the first difference is too large for the type; the second fits always.
+        // For the highest entry id and an empty ledger the first subtraction overflows; the final result always fits.
         let lost = match usize::try_from(entry.0.wrapping_sub(ledger.last.0).wrapping_sub(1)) {
             Ok(number) => unindexed().filter(is_next).nth(number),
             Err(_) => self.damage_suspecting(id).next(),
         };
         if let Some((segment, range)) = lost {
-            let (file, detail) = (segment.file_name().into(), "what lay there is not what was written".into());
+            let (file, detail) = (segment.file_name().into(), "the record failed verification when the segment was scanned".into());
             return BookieError::Damaged { ledger: id, entry, file, offset: range.offset, detail };
         }
         match unindexed().find(|damage| may_be_next(damage) && !is_next(damage)) {
@@ -518,7 +527,7 @@ impl LogState {
         }
     }
 
-    /// The damaged stretches that may have held records of the ledger.
+    /// The corrupt ranges that may have held records of the ledger.
     pub(crate) fn damage_suspecting(&self, id: LedgerId) -> impl Iterator<Item = (&Segment, &DamagedRange)> {
         debug_assert!(self.segments.iter().all(|(id, one)| one.damaged.is_empty() || self.damaged.contains(id)));
         let damaged = self.damaged.iter().filter_map(|id| self.segments.get(id));
@@ -526,7 +535,7 @@ impl LogState {
         ranges.filter(move |(_, range)| range.suspects.include(id))
     }
 
-    /// Whether damaged stretches of the segment may have held what somebody still wants.
+    /// Whether corrupt ranges of the segment may have held records of a ledger that is not deleted.
     pub(crate) fn is_missed(&self, segment: &Segment) -> bool {
         let is_deleted = |id: &LedgerId| self.ledgers.get(id).is_some_and(|ledger| ledger.deleted);
         segment.damaged.iter().any(|range| match &range.suspects {
@@ -535,7 +544,7 @@ impl LogState {
         })
     }
 
-    /// The ledger is deleted, known or not: nobody misses its records. Whether anybody did.
+    /// Removes a deleted ledger, known or not, from the suspects of all corrupt ranges. Returns whether it was listed.
     pub(crate) fn strike_from_damage(&mut self, id: LedgerId) -> bool {
         let mut was_missed = false;
         for damaged in &self.damaged {
@@ -546,10 +555,10 @@ impl LogState {
         was_missed
     }
 
-    /// A fence may have been lost in a damaged stretch. A writer that meets one too many begins another ledger; one too few would
-    /// let two write.
+    /// Fences every ledger whose fence may have been lost in a corrupt range. A needless fence only makes the writer
+    /// start another ledger, whereas a missing one would allow two writers.
     pub(crate) fn fence_suspects(&mut self) {
-        // In the sorted tier there are no fences.
+        // The sorted tier holds no fences.
         let log = self.segments.values().filter(|segment| segment.tier == Tier::Log);
         let ranges: Vec<&DamagedRange> = log.flat_map(|segment| &segment.damaged).collect();
         if ranges.is_empty() {
@@ -561,11 +570,11 @@ impl LogState {
     }
 }
 
-/// One ledger's entries in a segment that was found at start.
+/// One ledger's entries in a segment that was found at startup.
 pub(crate) struct FoundRun {
     pub(crate) first: EntryId,
     pub(crate) last: EntryId,
-    /// Where the record of `last` is, or any offset before it.
+    /// The offset of the record of `last`, or any offset before it.
     pub(crate) last_at: u32,
     pub(crate) lac: EntryId,
     pub(crate) bytes: u64,
@@ -584,7 +593,7 @@ impl From<&SealedRun> for FoundRun {
     }
 }
 
-/// The name of a segment of the log that holds commits.
+/// The file name of a log segment.
 pub(crate) fn file_name(id: SegmentId) -> String {
     format!("{id}.seg")
 }

@@ -1,6 +1,8 @@
+//! Counters and statistics of one log.
+
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counters of one bookie. Read one by one, they need not fit together exactly.
+/// The counters of one bookie. They are read one by one, so a snapshot may be slightly inconsistent.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) commits: AtomicU64,
@@ -16,7 +18,7 @@ pub(crate) struct Counters {
     pub(crate) queue_requests: AtomicU64,
     pub(crate) free_segments: AtomicU64,
     pub(crate) read_only: AtomicU64,
-    /// Length of the files of segments that died by themselves.
+    /// The size of the segments that were freed without a merge, because all their ledgers were deleted.
     pub(crate) reclaimed_by_deletion_bytes: AtomicU64,
 }
 
@@ -34,13 +36,13 @@ impl Counters {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub commits: u64,
-    /// Of files and folders, those of commits included.
+    /// Fsyncs of files and directories, including those of commits.
     pub syncs: u64,
-    /// Acknowledged.
+    /// The number of acknowledged entries.
     pub entries: u64,
-    /// Length of the acknowledged entries as they came, headers included.
+    /// The size of the acknowledged entries as received, headers included.
     pub entry_bytes: u64,
-    /// Everything that was written to the disk.
+    /// All bytes that the log wrote to disk.
     pub written_bytes: u64,
     pub reads: u64,
     pub reads_from_disk: u64,
@@ -53,20 +55,20 @@ pub struct Stats {
     pub segments: u64,
     /// Segments waiting for reuse.
     pub free_segments: u64,
-    /// Length of the files of the log's segments that hold commits.
+    /// The total file size of the log's segments that hold commits.
     pub segment_bytes: u64,
-    /// What compaction wrote.
+    /// The number of segments in the sorted tier.
     pub sorted_segments: u64,
-    /// Length of the files of sorted segments.
+    /// The total file size of the sorted segments.
     pub sorted_bytes: u64,
-    /// Length of the records of entries that are not deleted, in both tiers.
+    /// The total size of the records of live entries, in both tiers.
     pub live_bytes: u64,
     /// Whether adds are refused at the moment.
     pub read_only: bool,
 }
 
 impl Stats {
-    /// Adds up what can be added; read-only only together.
+    /// Adds another log's statistics. The sum is read-only only if both are.
     pub(crate) fn add(&mut self, other: &Stats) {
         let Stats {
             commits,

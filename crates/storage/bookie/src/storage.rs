@@ -1,7 +1,8 @@
-//! All log folders of a node as one storage.
+//! Combines all log directories of a node into one storage.
 //!
-//! Each folder is a log of its own ([`Bookie`]) with its own thread and, as a rule, its own disk. A ledger lives in one folder, so that its
-//! fence and its adds share one order: where it is known, else in the one that its id falls on among those that take entries.
+//! Each directory is an independent log ([`Bookie`]) with its own thread and usually its own disk. A ledger lives in
+//! one directory, so that its fence and its adds are ordered. A known ledger stays in its directory. A new one is
+//! assigned by its id to one of the directories that accept entries.
 
 mod config;
 mod disk_use;
@@ -39,30 +40,32 @@ use crate::{
     OpenError, Priority, Request, ScrubFinding, Stats,
 };
 
-/// Every sync that a storage issues beside those of its logs. Leaving out any of them can hide what a lost folder held.
+/// Every fsync that a storage issues in addition to those of its logs. Skipping any of them can hide what a lost
+/// directory held.
 pub const STORAGE_SYNC_POINTS: [SyncPoint; 1] = [SYNC_MEMBERS];
 
-/// The storage of one node: requests are posted to the log thread of the ledger's folder, reads happen on the caller's thread.
+/// The storage of one node. Requests are posted to the log thread of the ledger's directory; reads run on the caller's
+/// thread.
 ///
-/// [`Storage::close`] drains and stops it; dropping it does the same.
+/// [`Storage::close`] drains and stops it, and so does dropping it.
 pub struct Storage {
     shared: Arc<Shared>,
-    /// The keeper, and the scrubber of each folder.
+    /// The maintenance thread, and the scrubbing thread of each directory.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Reads of a [`Storage`] that outlive it. Cheap to clone; calls block while they read from the disk.
+/// A read handle that can outlive its [`Storage`]. It is cheap to clone; calls block while they read from disk.
 #[derive(Clone)]
 pub struct StorageReader {
     shared: Arc<Shared>,
 }
 
-/// What one folder has done and holds.
+/// The statistics of one log directory.
 #[derive(Clone, Debug)]
 pub struct FolderStats {
-    /// As it is configured.
+    /// The directory's path as configured.
     pub path: String,
-    /// `None` while its log has no segment.
+    /// The end of the directory's log, or `None` while the log has no segment.
     pub end: Option<LogEnd>,
     pub stats: Stats,
     pub commits: CommitStats,
@@ -71,7 +74,7 @@ pub struct FolderStats {
 
 struct Shared {
     folders: Vec<Folder>,
-    /// Members of the storage that are not used.
+    /// Member directories that are lost and therefore not in use.
     lost: Vec<LostMember>,
     routes: Arc<Routes>,
     new_ledgers: NewLedgers,
@@ -79,23 +82,24 @@ struct Shared {
 }
 
 struct Folder {
-    /// As it is configured.
+    /// The directory's path as configured.
     path: String,
     number: u64,
     disk: Arc<dyn Disk>,
     bookie: Bookie,
     reader: BookieReader,
-    /// Its list of folders cannot be written, so no new ledger may go there.
+    /// Whether the directory's members file cannot be written, so that no new ledger may be placed there.
     is_shut: AtomicBool,
     scrubbing: Arc<Scrubbing>,
 }
 
 impl Storage {
-    /// Opens or creates the logs in all folders at the same time.
+    /// Opens or creates the logs in all directories, in parallel.
     ///
-    /// A folder that is lost (see [`LostFolder`]) is said so, in the log and in what is returned, and the others are used. Ledgers that may
-    /// have been in it are answered with [`BookieError::UnknownLedgerState`] until it is back or given up
-    /// ([`StorageConfig::accept_lost_folders`]); all others, new ones included, are served.
+    /// A lost directory (see [`LostFolder`]) is logged and reported in the result, and the other directories are used.
+    /// Requests for ledgers that may have been in it fail with [`BookieError::UnknownLedgerState`] until the directory
+    /// is back or its loss is accepted ([`StorageConfig::accept_lost_folders`]). All other ledgers, new ones included,
+    /// are served.
     ///
     /// # Errors
     /// See [`OpenStorageError`].
@@ -106,8 +110,9 @@ impl Storage {
         Storage::open_on(config, folders, Vec::new())
     }
 
-    /// The same with the sorted tiers of the folders on other disks, in the same order; where there is none, it lies beside the log. A disk
-    /// may be named several times. Each folder must get the same one at every start.
+    /// Like [`Storage::open`], with the sorted tiers on other disks. `sorted` is in the order of `folders`; where it
+    /// has no disk, the tier is beside the log. A disk may be given several times. Each directory must get the same
+    /// disk at every start.
     ///
     /// # Errors
     /// See [`OpenStorageError`].
@@ -178,7 +183,7 @@ impl Storage {
         self.post_all([request]);
     }
 
-    /// Posts several requests, with at most one wake-up per folder.
+    /// Posts several requests, with at most one wake-up per directory.
     pub fn post_all(&self, requests: impl IntoIterator<Item = Request>) {
         let mut posting = Posting::new(&self.shared);
         for request in requests {
@@ -190,7 +195,7 @@ impl Storage {
     /// See [`Bookie::fence`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`Bookie::fence`].
     pub fn fence(&self, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
         self.wait(ledger, |done| Request::Fence { ledger, key, done })?;
         self.shared.reader(ledger)?.fenced(ledger)
@@ -199,7 +204,7 @@ impl Storage {
     /// See [`Bookie::write_lac`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`Bookie::write_lac`].
     pub fn write_lac(&self, ledger: LedgerId, key: MasterKey, blob: Bytes) -> Result<(), BookieError> {
         self.wait(ledger, |done| Request::WriteLac { ledger, key, blob, done })
     }
@@ -207,7 +212,7 @@ impl Storage {
     /// See [`Bookie::delete`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`Bookie::delete`].
     pub fn delete(&self, ledger: LedgerId) -> Result<(), BookieError> {
         self.wait(ledger, |done| Request::Delete { ledger, done })
     }
@@ -215,7 +220,7 @@ impl Storage {
     /// See [`Bookie::force`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`Bookie::force`].
     pub fn force(&self, ledger: LedgerId) -> Result<(), BookieError> {
         self.wait(ledger, |done| Request::Force { ledger, done })
     }
@@ -223,7 +228,7 @@ impl Storage {
     fn wait(&self, ledger: LedgerId, request: impl FnOnce(Done) -> Request) -> Result<(), BookieError> {
         let (sender, receiver) = mpsc::sync_channel(1);
         self.post(request(Box::new(move |result| {
-            // A caller that no longer listens is none.
+            // It does not matter if the caller has stopped waiting.
             let _ = sender.send(result);
         })));
         receiver.recv().unwrap_or(Err(BookieError::Gone { ledger }))
@@ -232,12 +237,12 @@ impl Storage {
     /// See [`BookieReader::read`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::read`].
     pub fn read(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, BookieError> {
         self.shared.reader(ledger)?.read(ledger, entry)
     }
 
-    /// See [`BookieReader::read_at_hand`].
+    /// See [`BookieReader::read_cached`].
     pub fn read_at_hand(&self, ledger: LedgerId, entry: EntryId) -> Option<Result<Bytes, BookieError>> {
         match self.shared.reader(ledger) {
             Ok(reader) => reader.read_at_hand(ledger, entry),
@@ -248,7 +253,7 @@ impl Storage {
     /// See [`BookieReader::read_many`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::read_many`].
     pub fn read_many(
         &self,
         ledger: LedgerId,
@@ -262,7 +267,7 @@ impl Storage {
     /// See [`BookieReader::last_entry`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::last_entry`].
     pub fn last_entry(&self, ledger: LedgerId) -> Result<EntryId, BookieError> {
         self.shared.reader(ledger)?.last_entry(ledger)
     }
@@ -270,7 +275,7 @@ impl Storage {
     /// See [`BookieReader::read_lac`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::read_lac`].
     pub fn read_lac(&self, ledger: LedgerId) -> Result<LastAddConfirmed, BookieError> {
         self.shared.reader(ledger)?.read_lac(ledger)
     }
@@ -278,7 +283,7 @@ impl Storage {
     /// See [`BookieReader::list_entries`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::list_entries`].
     pub fn list_entries(&self, ledger: LedgerId) -> Result<Vec<EntryRun>, BookieError> {
         self.shared.reader(ledger)?.list_entries(ledger)
     }
@@ -288,30 +293,31 @@ impl Storage {
         self.shared.ledgers()
     }
 
-    /// Takes only [`Priority::High`] entries from now on, or everything again.
+    /// Switches operator-requested read-only mode on or off. In this mode only [`Priority::High`] entries are accepted.
     pub fn set_read_only(&self, read_only: bool) {
         self.shared.order(read_only);
     }
 
-    /// What the storage and its folders take at the moment, and why not more.
+    /// Returns which adds the storage and each directory currently accept, and the reason for any restriction.
     pub fn state(&self) -> Arc<StorageState> {
         self.shared.health.state()
     }
 
-    /// `watch` is called with the state now and after every change of what is taken; figures alone are none. It is called from whichever
-    /// thread finds out, one call at a time, and must neither block nor call back but for [`Storage::state`].
+    /// Calls `watch` with the current state, and again whenever a disk level or the accepted adds change; a change of
+    /// the free space alone does not count. `watch` is called from whichever thread detects the change, one call at a
+    /// time. It must not block, and must not call into the storage except for [`Storage::state`].
     pub fn watch(&self, watch: impl Fn(&Arc<StorageState>) + Send + 'static) {
         self.shared.health.watch(Box::new(watch));
     }
 
-    /// Verifies everything that is sealed, as fast as the disks allow, on this thread; see [`ScrubConfig`](crate::ScrubConfig) for the passes
-    /// in the background. What was found has been logged.
+    /// Verifies all sealed segments on this thread, without a rate limit, and logs and returns the findings. See
+    /// [`ScrubConfig`](crate::ScrubConfig) for background scrubbing.
     pub fn scrub(&self) -> Vec<ScrubFinding> {
         let pass = |folder: &Folder| folder.scrubbing.pass(&folder.reader, None).unwrap_or_default();
         self.shared.folders.iter().flat_map(pass).collect()
     }
 
-    /// `on_finding` is called for every damaged stretch that a pass finds, from the thread of the pass.
+    /// Calls `on_finding` for every corrupt range that scrubbing finds, from the scrubbing thread.
     pub fn watch_damage(&self, on_finding: impl Fn(&ScrubFinding) + Send + Sync + 'static) {
         let on_finding: Arc<scrubbing::OnFinding> = Arc::new(Box::new(on_finding));
         for folder in &self.shared.folders {
@@ -319,12 +325,12 @@ impl Storage {
         }
     }
 
-    /// Looks at the disks now, rather than at the next [`DiskUseConfig::check_interval`].
+    /// Checks disk usage now, rather than after the next [`DiskUseConfig::check_interval`].
     pub fn check_disks(&self) {
         self.shared.measure();
     }
 
-    /// Whether entries of new ledgers are refused at the moment: no folder takes any.
+    /// Whether entries of new ledgers are currently refused, because no directory accepts them.
     pub fn is_read_only(&self) -> bool {
         !self.shared.folders.iter().any(|folder| folder.admits(Priority::Normal))
     }
@@ -334,17 +340,18 @@ impl Storage {
         StorageReader { shared: self.shared.clone() }
     }
 
-    /// See [`BookieReader::compact`]; in all folders.
+    /// Calls [`BookieReader::compact`] for every directory.
     pub fn compact(&self, kind: CompactionKind) {
         self.shared.folders.iter().for_each(|folder| folder.reader.compact(kind));
     }
 
-    /// See [`BookieReader::suspend_compaction`]; in all folders.
+    /// Calls [`BookieReader::suspend_compaction`] for every directory.
     pub fn suspend_compaction(&self, kind: CompactionKind, suspended: bool) {
         self.shared.folders.iter().for_each(|folder| folder.reader.suspend_compaction(kind, suspended));
     }
 
-    /// Of all folders together: what runs, is forced or suspended in one of them counts, and so does the latest end.
+    /// Returns the combined status of all directories. A compaction counts as running, forced or suspended if it is so
+    /// in any directory, and the latest end time wins.
     pub fn compaction_status(&self) -> CompactionStatus {
         let mut status = CompactionStatus::default();
         for folder in &self.shared.folders {
@@ -353,7 +360,7 @@ impl Storage {
         status
     }
 
-    /// Sums over all folders.
+    /// Returns the sums over all directories.
     pub fn stats(&self) -> Stats {
         let mut stats = Stats::default();
         for folder in &self.shared.folders {
@@ -362,7 +369,7 @@ impl Storage {
         Stats { read_only: self.is_read_only(), ..stats }
     }
 
-    /// In the order of the configuration, without those that are lost.
+    /// Returns the statistics of each directory in configuration order, omitting lost ones.
     pub fn folders(&self) -> Vec<FolderStats> {
         let of = |folder: &Folder| FolderStats {
             path: folder.path.clone(),
@@ -374,14 +381,15 @@ impl Storage {
         self.shared.folders.iter().map(of).collect()
     }
 
-    /// Takes no more requests, finishes those that were posted, and stops the log threads. Everything answered is durable. Reads go on.
+    /// Stops accepting requests, finishes the posted ones, and stops all threads. Everything that was acknowledged is
+    /// durable. Reads continue to work.
     pub fn close(&self) {
         self.shared.new_ledgers.close();
         self.shared.folders.iter().for_each(|folder| folder.scrubbing.stop());
         let threads = std::mem::take(&mut *self.threads.lock());
         for thread in threads {
             if thread.join().is_err() {
-                tracing::error!("a thread of the storage panicked");
+                tracing::error!("a storage maintenance or scrubbing thread panicked");
             }
         }
         for folder in &self.shared.folders {
@@ -406,7 +414,7 @@ impl StorageReader {
     /// See [`BookieReader::read`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::read`].
     pub fn read(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, BookieError> {
         self.shared.reader(ledger)?.read(ledger, entry)
     }
@@ -414,7 +422,7 @@ impl StorageReader {
     /// See [`BookieReader::read_many`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::read_many`].
     pub fn read_many(
         &self,
         ledger: LedgerId,
@@ -428,7 +436,7 @@ impl StorageReader {
     /// See [`BookieReader::last_entry`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::last_entry`].
     pub fn last_entry(&self, ledger: LedgerId) -> Result<EntryId, BookieError> {
         self.shared.reader(ledger)?.last_entry(ledger)
     }
@@ -436,7 +444,7 @@ impl StorageReader {
     /// See [`BookieReader::read_lac`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::read_lac`].
     pub fn read_lac(&self, ledger: LedgerId) -> Result<LastAddConfirmed, BookieError> {
         self.shared.reader(ledger)?.read_lac(ledger)
     }
@@ -444,7 +452,7 @@ impl StorageReader {
     /// See [`BookieReader::fenced`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::fenced`].
     pub fn fenced(&self, ledger: LedgerId) -> Result<Fenced, BookieError> {
         self.shared.reader(ledger)?.fenced(ledger)
     }
@@ -452,7 +460,7 @@ impl StorageReader {
     /// See [`BookieReader::list_entries`].
     ///
     /// # Errors
-    /// As there.
+    /// Those of [`BookieReader::list_entries`].
     pub fn list_entries(&self, ledger: LedgerId) -> Result<Vec<EntryRun>, BookieError> {
         self.shared.reader(ledger)?.list_entries(ledger)
     }
@@ -470,7 +478,7 @@ impl std::fmt::Debug for StorageReader {
 }
 
 impl Folder {
-    /// Whether it takes entries of this priority.
+    /// Whether the directory accepts entries of this priority.
     fn admits(&self, priority: Priority) -> bool {
         !self.bookie.is_read_only()
             && !self.is_shut.load(Ordering::Relaxed)
@@ -478,23 +486,24 @@ impl Folder {
     }
 }
 
-/// Why a request does not go to a folder.
+/// Why a request is not routed to a directory.
 enum Detour {
-    /// There is nothing to be done.
+    /// The request requires no work.
     Nothing,
     Refuse(BookieError),
-    /// Its ledger must be announced first.
+    /// The ledger's id must first be announced to all directories.
     Announce,
 }
 
-/// What became of a request.
+/// The result of routing one request.
 enum Posted {
     To(FolderIndex),
     NotTo(Detour, Request),
     Refused(Refused),
 }
 
-/// Requests on their way: folders are woken and refusals answered at the end, without any lock.
+/// A batch of requests being posted. Log threads are woken and refused requests are failed at the end, with no lock
+/// held.
 struct Posting<'a> {
     shared: &'a Shared,
     touched: Vec<bool>,
@@ -514,7 +523,7 @@ impl Posting<'_> {
             match self.shared.put(request, below) {
                 Posted::NotTo(Detour::Announce, back) => match self.shared.new_ledgers.wait(back) {
                     Waits::Yes => return,
-                    // They were announced meanwhile.
+                    // The ledger's id was announced meanwhile.
                     Waits::NoLonger(back) => request = back,
                     Waits::Nothing(back) => return self.others.push((Detour::Nothing, back)),
                     Waits::Refused(error, back) => return self.others.push((Detour::Refuse(error), back)),
@@ -557,12 +566,13 @@ impl Posting<'_> {
 }
 
 impl Shared {
-    /// Whether one folder holds all there ever was: then nothing has to be looked up.
+    /// Whether the storage has only one directory and none is lost, so that no routing is needed.
     fn is_alone(&self) -> bool {
         self.folders.len() == 1 && self.lost.is_empty()
     }
 
-    /// Puts a request into the queue of its ledger's folder. `below`: ledgers from this id on must be announced before they are made.
+    /// Puts a request into the queue of its ledger's directory. Ledgers with an id of `below` or higher must be
+    /// announced before they are created.
     fn put(&self, request: Request, below: i64) -> Posted {
         let to = |folder: FolderIndex, request: Request| match self.folders[folder].bookie.push(request) {
             None => Posted::To(folder),
@@ -576,14 +586,14 @@ impl Shared {
             let error = BookieError::BadRequest { ledger, detail: "negative ledger id".into() };
             return Posted::NotTo(Detour::Refuse(error), request);
         }
-        // The way keeps it open until the request is in the queue.
+        // The guard keeps the route from changing until the request is in the queue.
         match self.routes.way(ledger, || self.choose(&request, below)) {
             Ok(way) => to(way.folder, self.forgetting(request, way.posted)),
             Err(detour) => Posted::NotTo(detour, request),
         }
     }
 
-    /// The folder of a ledger that has no way yet.
+    /// Chooses the directory for a ledger that has no route yet.
     fn choose(&self, request: &Request, below: i64) -> Result<FolderIndex, Detour> {
         let ledger = request.ledger();
         if let Some(folder) = self.holder(ledger) {
@@ -594,10 +604,10 @@ impl Shared {
         }
         let priority = match request {
             Request::Delete { .. } | Request::Force { .. } if ledger.0 < below => return Err(Detour::Nothing),
-            // Somebody may wait to make the ledger.
+            // A request that creates this ledger may be waiting for the announcement.
             Request::Delete { .. } | Request::Force { .. } => return Err(Detour::Announce),
             Request::Add { priority, .. } => *priority,
-            // It makes the ledger known; entries may follow, so it goes where they would.
+            // These requests create the ledger. Entries may follow, so choose a directory that would accept them.
             Request::Fence { .. } | Request::WriteLac { .. } => Priority::Normal,
         };
         let takes = |i: &FolderIndex| self.folders[*i].admits(priority);
@@ -605,9 +615,9 @@ impl Shared {
         let nth = |n: usize| (ledger.0 as u64 % n as u64) as usize;
         let folder = match (open.is_empty(), request) {
             (false, _) => open[nth(open.len())],
-            // Not remembered: as soon as a folder takes entries again, the next add goes there.
+            // No route is stored, so the next add goes to whichever directory accepts entries again first.
             (true, Request::Add { .. }) => {
-                let reason = "no log folder takes entries now".into();
+                let reason = "no log directory currently accepts entries".into();
                 return Err(Detour::Refuse(BookieError::ReadOnly { ledger, reason }));
             }
             (true, _) => nth(self.folders.len()),
@@ -615,14 +625,14 @@ impl Shared {
         if ledger.0 >= below { Err(Detour::Announce) } else { Ok(folder) }
     }
 
-    /// What is answered about a ledger that no folder knows, if it may have been in one that is lost.
+    /// Returns the error for a ledger that no directory knows, if it may have been in a lost directory.
     fn lost_with(&self, ledger: LedgerId) -> Option<BookieError> {
         let lost = self.lost.iter().find(|lost| ledger.0 < lost.below)?;
-        let detail = format!("it may have been in the lost log folder `{}`", lost.path);
+        let detail = format!("the ledger may have been in the lost log directory `{}`", lost.path);
         Some(BookieError::UnknownLedgerState { ledger, detail: detail.into() })
     }
 
-    /// The folder that knows the ledger, deleted or not, or whose log may have known it before a stretch of it was damaged.
+    /// Returns the directory that knows the ledger, deleted or not, or else one where a corrupt range may have held it.
     fn holder(&self, ledger: LedgerId) -> Option<FolderIndex> {
         let knows = |folder: &Folder| folder.reader.knows(ledger);
         let may_have_known = |folder: &Folder| folder.reader.is_suspected(ledger);
@@ -630,7 +640,7 @@ impl Shared {
         of(&knows).or_else(|| of(&may_have_known))
     }
 
-    /// The request, with the note that its ledger's way is forgotten once the ledger is deleted.
+    /// Wraps a delete request so that the ledger's route is removed once the deletion succeeds.
     fn forgetting(&self, request: Request, posted: u32) -> Request {
         match request {
             Request::Delete { ledger, done } => {
@@ -647,7 +657,7 @@ impl Shared {
         }
     }
 
-    /// Where to read a ledger.
+    /// Returns the reader of the directory that holds the ledger.
     fn reader(&self, ledger: LedgerId) -> Result<&BookieReader, BookieError> {
         if self.is_alone() {
             return Ok(&self.folders[0].reader);

@@ -1,5 +1,6 @@
-//! Stretches of the log that were just read for one ledger: what lies between its entries belongs to others, and whoever catches up
-//! with those at the same time finds it here instead of on the disk.
+//! Caches byte ranges (spans) of the log that were just read for one ledger. The bytes between that ledger's entries
+//! belong to other ledgers, so readers that catch up on those ledgers at the same time find their entries here rather
+//! than on disk.
 
 use std::collections::VecDeque;
 
@@ -8,17 +9,19 @@ use parking_lot::Mutex;
 
 use crate::format::SegmentId;
 
-/// The stretches read last, within a limit of memory. A copy of the disk, no more: who reads from it checks each record, as always.
+/// The most recently read spans, within a memory limit. The cache holds raw file bytes, so readers verify each record
+/// as usual.
 pub(crate) struct Stretches {
     limit_bytes: usize,
     kept: Mutex<Kept>,
-    /// Held by who reads from a segment, by its number: readers that are equally far behind come at the same moment.
+    /// Locks that serialize reads from a segment, selected by segment id. Readers that are equally far behind arrive at
+    /// the same moment and should share one read.
     turns: [Mutex<()>; 8],
 }
 
 #[derive(Default)]
 struct Kept {
-    /// The oldest first.
+    /// The cached spans, oldest first.
     stretches: VecDeque<Stretch>,
     bytes: usize,
 }
@@ -30,13 +33,13 @@ struct Stretch {
 }
 
 impl Stretches {
-    /// 0 switches it off.
+    /// A limit of 0 disables the cache.
     pub(crate) fn new(limit_bytes: usize) -> Stretches {
         Stretches { limit_bytes, kept: Mutex::default(), turns: Default::default() }
     }
 
-    /// A stretch that holds the bytes from `start` to `end`, and where it begins: one that was kept, else what `read` brings. That is kept
-    /// in turn, and nobody else reads from the segment meanwhile.
+    /// Returns a span that covers `start..end`, and its start offset. On a cache miss the span is obtained from `read`
+    /// and cached, and other misses on the segment wait meanwhile.
     pub(crate) fn find_or_read<E>(
         &self,
         segment: SegmentId,
@@ -64,7 +67,7 @@ impl Stretches {
         let holds = |stretch: &&Stretch| {
             stretch.segment == segment && stretch.from <= start && end <= stretch.from + stretch.block.len() as u64
         };
-        // Of several, the newest goes furthest.
+        // If several spans match, the newest extends furthest.
         kept.stretches.iter().rev().find(holds).map(|stretch| (stretch.from, stretch.block.clone()))
     }
 
@@ -82,7 +85,7 @@ impl Stretches {
         }
     }
 
-    /// The segment's file is about to become another one's.
+    /// Drops the segment's spans, because its file is about to be reused or removed.
     pub(crate) fn forget(&self, segment: SegmentId) {
         let kept = &mut *self.kept.lock();
         kept.stretches.retain(|stretch| stretch.segment != segment);
@@ -98,7 +101,7 @@ mod tests {
     fn what_was_read_last_is_found_as_a_whole_or_read() {
         let stretches = Stretches::new(100);
         let (one, other) = (SegmentId(1), SegmentId(2));
-        // What is found begins with the number that was given when it was read.
+        // Each span is filled with the number passed to the call that read it.
         let get = |segment, (start, end): (u64, u64), number: u8| {
             let read = || Ok::<_, ()>((start, vec![number; (end - start) as usize].into()));
             stretches.find_or_read(segment, start, end, read).map(|(from, block)| (from, block[0])).unwrap()

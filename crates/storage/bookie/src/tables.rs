@@ -1,6 +1,6 @@
-//! What is in memory of the indexes of sealed segments.
+//! The cache of sealed segments' index tables.
 //!
-//! A long table is kept by the page, so that a miss costs the same however many entries a segment has.
+//! A long table is cached page by page, so that a miss costs the same however many entries a segment has.
 
 use std::collections::VecDeque;
 use std::hash::Hash;
@@ -16,16 +16,18 @@ use crate::state::SharedTable;
 pub(crate) type TableKey = (SegmentId, LedgerId);
 
 pub(crate) struct Tables {
-    /// Whole ones, and pages by their first entries.
+    /// Whole tables (part `None`), and pages keyed by their first entry.
     tables: Cache<Option<EntryId>, SharedTable>,
-    /// Apart from those: to know them again takes a pass over the whole table.
+    /// The page lists of long tables. They are cached separately, because rebuilding one takes a pass over the whole
+    /// table.
     pages: Cache<(), Pages>,
 }
 
-/// What is known about where an entry lies.
+/// The result of looking up an entry in the cache.
 pub(crate) enum Known {
-    /// The entry is in here, or not in the segment.
+    /// The entry is in this table, or not in the segment at all.
     Table(SharedTable),
+    /// This page covers the entry and must be read from the file.
     Page(Page),
     Nothing,
 }
@@ -43,7 +45,7 @@ impl Tables {
         self.tables.get(key, Some(page.first)).cloned().map_or(Known::Page(page), Known::Table)
     }
 
-    /// `page`: `None` if it is the whole table.
+    /// Caches one page of a table, or the whole table if `page` is `None`.
     pub(crate) fn keep(&mut self, key: TableKey, page: Option<&Page>, table: SharedTable) {
         let bytes = table.memory_bytes();
         self.tables.insert(key, page.map(|page| page.first), table, bytes);
@@ -60,10 +62,10 @@ impl Tables {
     }
 }
 
-/// Gives up what was not used for longest, roughly, but never the last one.
+/// An approximate LRU cache (second chance). The item inserted last is always kept, even if it exceeds the limit.
 struct Cache<Part, V> {
     kept: FxHashMap<(TableKey, Part), Kept<V>>,
-    /// The next to be given up first.
+    /// The eviction order, next victim first.
     order: VecDeque<(TableKey, Part)>,
     bytes: usize,
     limit_bytes: usize,
@@ -72,7 +74,7 @@ struct Cache<Part, V> {
 struct Kept<V> {
     value: V,
     bytes: usize,
-    /// Since it last could have been given up.
+    /// Whether the item was used since it was last considered for eviction.
     is_used: bool,
 }
 

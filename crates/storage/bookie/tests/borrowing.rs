@@ -1,4 +1,4 @@
-//! Callers that have nothing else to do commit on their own threads.
+//! Inline commits: a caller with nothing else to do borrows the log and commits on its own thread.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -13,7 +13,7 @@ use disk::simulated::SimDisk;
 
 use crate::common::{Collected, KEY, add_op, config, entry_bytes};
 
-/// For hangs.
+/// The timeout that turns a hang into a test failure.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Sink<F>(F);
@@ -29,7 +29,8 @@ fn open(disk: &SimDisk) -> Bookie {
     Bookie::open(config, Arc::new(disk.clone())).unwrap().0
 }
 
-/// Adds one entry after the other to ledger 1 until one is answered on this thread, which runs `inside` then. Returns how many it took.
+/// Adds up to `most` entries to ledger 1, one at a time, until one is committed on this thread, which then runs
+/// `inside`. Returns the number of entries added.
 fn until_borrowed(bookie: &Bookie, len: usize, most: i64, inside: impl Fn() + Send + Sync + 'static) -> Option<i64> {
     let (own, (tell, told)) = (thread::current().id(), channel::<ThreadId>());
     let sink: Arc<dyn AddSink> = Arc::new(Sink(move |done: Vec<AddDone>| {
@@ -42,7 +43,7 @@ fn until_borrowed(bookie: &Bookie, len: usize, most: i64, inside: impl Fn() + Se
     let is_borrowed = |entry: &i64| {
         bookie.add_all_at_leisure([add_op(1, *entry, len)], &sink);
         let by = told.recv_timeout(PATIENCE).unwrap();
-        // The log thread has to fall asleep.
+        // Give the log thread time to fall asleep.
         thread::sleep(Duration::from_micros(200));
         by == own
     };
@@ -59,7 +60,7 @@ fn what_a_caller_commits_is_durable_when_it_is_answered() {
     let disk = SimDisk::new(1);
     let (bookie, to_cut) = (open(&disk), disk.clone());
     let entries = until_borrowed(&bookie, 100, 100_000, move || to_cut.crash_now()).unwrap();
-    assert!(entries > 8, "the disk has to show first that it is quick");
+    assert!(entries > 8, "inline commits start only after a streak of fast commits");
     for seed in 0..10 {
         let last = open(&disk.after_crash(seed)).read(LedgerId(1), EntryId(entries - 1));
         assert_eq!(last.unwrap(), entry_bytes(1, entries - 1, entries - 2, 100, 0));

@@ -1,4 +1,4 @@
-//! What compaction does to a log: what it rewrites, what it leaves alone, and that readers never notice.
+//! Tests what compaction rewrites and what it leaves alone, and that readers are never affected.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -33,7 +33,7 @@ fn stats(core: &BookieCore) -> Stats {
     core.reader().stats()
 }
 
-/// Entries of ledgers 1 to `ledgers`, one of each in turn.
+/// Adds entries to ledgers 1 to `ledgers`, interleaved.
 fn fill(core: &mut BookieCore, ledgers: i64, entries: std::ops::Range<i64>) {
     for entry in entries {
         add_all(core, (1..=ledgers).map(|ledger| add_op(ledger, entry, 700)).collect());
@@ -80,7 +80,7 @@ fn one_live_ledger_does_not_pin_its_segments() {
         (core, compactor) = open(&disk);
         assert_eq!((stats(&core).sorted_segments, stats(&core).live_bytes), (1, after.live_bytes));
     }
-    // What was sorted dies like anything else.
+    // A sorted segment is freed like any other when its ledgers are deleted.
     delete(&mut core, 1).unwrap();
     compact(&mut core, &mut compactor, 0);
     assert_eq!(stats(&core).sorted_segments, 0);
@@ -109,7 +109,7 @@ fn readers_find_everything_after_every_step() {
     assert!(steps > 20);
 }
 
-/// Adds entry 0 of ledger 1 again and again between other entries; `salt` tells which time it was.
+/// Writes another version of entry 0 of ledger 1. `salt` identifies the version.
 fn add_version(core: &mut BookieCore, salt: u8) {
     let bytes = EntryBuf::verbatim(entry_bytes(1, 0, -1, 700, salt)).unwrap();
     add_all(core, vec![AddOp { bytes, ..add_op(1, 0, 0) }]).remove(0).unwrap();
@@ -117,8 +117,8 @@ fn add_version(core: &mut BookieCore, salt: u8) {
 
 #[test]
 fn the_last_version_of_an_entry_wins_wherever_the_others_went() {
-    // Each round fills a segment. Which of them hold a version and which die decides what lies between the sources of a merge, and whether the
-    // youngest source knows the ledger.
+    // Each round fills a segment. The masks choose which segments hold a version and which become dead. That determines
+    // what lies between the sources of a merge, and whether the youngest source holds the ledger.
     for versions in [0b11_1111, 0b00_0011, 0b00_0101, 0b01_1010_u8] {
         for dying in (0..64_u8).step_by(5) {
             let has = |mask: u8, round: u8| mask & 1 << round != 0;
@@ -441,7 +441,7 @@ fn data_that_dies_before_compaction_is_written_once() {
         if round % 5 == 4 {
             delete(&mut core, ledger).unwrap();
         }
-        // Not `tick`, which writes ahead while there is time.
+        // `tick` is not called, because it would prefill blocks and add to the bytes written.
         for _ in 0..10 {
             compactor.step(at(0));
         }
@@ -466,7 +466,7 @@ fn readers_and_writers_on_threads_notice_nothing() {
         for entry in 0..entries {
             (1..=4).for_each(|ledger| bookie.add(add_op(ledger, entry, 700), &sink));
         }
-        // Answered when everything before is durable.
+        // The fence completes when all earlier adds are durable.
         bookie.fence(LedgerId(99), common::KEY).unwrap();
         for thread in 0..2 {
             let (bookie, is_over) = (&bookie, &is_over);
@@ -499,7 +499,8 @@ fn readers_and_writers_on_threads_notice_nothing() {
     bookie.close();
 }
 
-/// What is dead does not wait for the segment to fill, and not for the next compaction, if there is little else to do.
+/// When the log is idle, dead space is reclaimed without waiting for the segment to fill or for the next scheduled
+/// compaction.
 #[test]
 fn in_a_lull_the_disk_gets_back_what_is_dead() {
     let disk = SimDisk::new(1);
@@ -513,7 +514,7 @@ fn in_a_lull_the_disk_gets_back_what_is_dead() {
         add(&mut core, 1, entry, 100_000).unwrap();
     }
     core.settle();
-    assert!(disk.files().contains_key(Path::new("log/1.seg")), "it lives");
+    assert!(disk.files().contains_key(Path::new("log/1.seg")), "its entries are still live");
     delete(&mut core, 1).unwrap();
     core.settle();
     compact(&mut core, &mut compactor, 1);
@@ -524,7 +525,8 @@ fn in_a_lull_the_disk_gets_back_what_is_dead() {
     assert_eq!(read(&core, 2, 0).unwrap(), entry_bytes(2, 0, -1, 1000, 0));
 }
 
-/// The newest segment knows which others there must be; one that is sealed because most of it was dead is not the newest.
+/// The newest segment lists the segments that must exist. When a mostly dead segment is sealed early, a new segment
+/// must take over that role.
 #[test]
 fn after_a_lull_a_missing_segment_is_noticed() {
     let disk = SimDisk::new(1);

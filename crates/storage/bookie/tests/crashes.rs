@@ -1,5 +1,6 @@
-//! Random histories on a disk that keeps only what was synced: adds, also of the same entries again, fences, deletions, compaction between
-//! them, kills and crashes, and a check of everything that was promised after each start. Then the same with one sync left out, which must be found out.
+//! Random histories on a disk that keeps only fsynced data: adds (including repeated ones), fences, deletions,
+//! compaction, process kills and machine crashes. After each start, every guarantee is checked. The histories are then
+//! rerun with one fsync skipped, which must be detected.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -20,7 +21,7 @@ use crate::common::{Collected, KEY, OTHER_KEY, Process, add_op, at, config, eage
 
 const SEEDS: u64 = 150;
 
-/// What a client knows about something it asked for.
+/// Whether a client knows that an operation has taken effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Known {
     #[default]
@@ -55,7 +56,7 @@ struct History {
     crashes: u64,
 }
 
-/// What compaction did, over all lives.
+/// What compaction did, summed over all restarts.
 #[derive(Default, Debug)]
 struct Compaction {
     merges: u64,
@@ -69,13 +70,13 @@ fn open(disk: &SimDisk, is_late: bool) -> Result<(Process, BookieCore), String> 
     let process = if is_late { process.syncing_too_late() } else { process };
     let config = BookieConfig { segment_bytes: 32 << 10, commit_bytes: 8 << 10, ..eager(config()) };
     let mut opened = BookieCore::open(config.clone(), Arc::new(process.clone()));
-    // A fault that meets the start makes it fail, and the next one succeed.
+    // An injected fault that hits the start makes it fail; a later attempt succeeds.
     while matches!(&opened, Err(error) if format!("{error:?}").contains("injected")) {
         opened = BookieCore::open(config.clone(), Arc::new(process.clone()));
     }
     let (core, recovered) = opened.map_err(|error| format!("cannot open: {error:?}"))?;
     if !recovered.damage.is_empty() {
-        return Err(format!("damage without a cause: {:?}", recovered.damage));
+        return Err(format!("unexplained corruption: {:?}", recovered.damage));
     }
     Ok((process, core))
 }
@@ -113,7 +114,7 @@ impl History {
         self.check()
     }
 
-    /// Some steps of compaction.
+    /// Runs a few steps of compaction.
     fn compact(&mut self) {
         self.seconds += u64::from(self.rng.random_bool(0.4));
         for _ in 0..self.rng.random_range(0..16) {
@@ -128,7 +129,7 @@ impl History {
                 self.work()
             }
             80..88 => {
-                // Killed, not crashed: what was not synced is still there to be read.
+                // A process kill, not a machine crash: data that was not fsynced is still readable.
                 self.process.kill_after(self.rng.random_range(0..12));
                 for _ in 0..30 {
                     if self.process.is_dead() {
@@ -138,7 +139,7 @@ impl History {
                     self.compact();
                 }
                 if self.core.reader().compaction_status().quarantined_segments > 0 {
-                    return Err("compaction finds damage without a cause".to_owned());
+                    return Err("compaction found unexplained corruption".to_owned());
                 }
                 self.reopen()
             }
@@ -170,7 +171,7 @@ impl History {
         self.disk.crash_now();
         self.disk = self.disk.after_crash(self.rng.random());
         if self.rng.random_bool(0.3) {
-            // The start itself is cut, once.
+            // Crash once more, during the start itself.
             self.disk.crash_at(self.rng.random_range(0..4));
             if open(&self.disk, self.is_late).is_err() || self.disk.has_crashed() {
                 self.disk.crash_now();
@@ -181,7 +182,7 @@ impl History {
         self.reopen()
     }
 
-    /// One batch of requests.
+    /// Commits one batch of random requests.
     fn work(&mut self) -> Outcome {
         if self.rng.random_bool(0.03) {
             let fault = if self.rng.random_bool(0.5) { Fault::Io } else { Fault::NoSpace };
@@ -251,7 +252,7 @@ impl History {
             match done.result {
                 Ok(stored) if stored == bytes => {
                     model.acked.insert(op.entry.0, bytes);
-                    // What may have been written before is hidden now.
+                    // This version supersedes any earlier one of unknown outcome.
                     model.unknown.remove(&op.entry.0);
                 }
                 Ok(_) => return Err(format!("entry {op:?} was acknowledged with other bytes")),
@@ -277,7 +278,7 @@ impl History {
         Ok(())
     }
 
-    /// Everything that was promised is there; what is there counts as promised from now on.
+    /// Checks that everything acknowledged is present. Whatever is found must from now on survive too.
     fn check(&mut self) -> Outcome {
         let reader = self.core.reader();
         for (id, model) in &mut self.ledgers {
@@ -309,7 +310,7 @@ impl History {
                         model.acked.insert(entry, found);
                     }
                     (None, _, Err(BookieError::NoEntry { .. } | BookieError::NoLedger { .. })) => {
-                        // Told to be absent, it must stay so.
+                        // An entry that was reported as absent must stay absent.
                         model.unknown.remove(&entry);
                     }
                     (None, _, read) => return Err(format!("entry {entry} of ledger {id}: {read:?}")),
@@ -357,7 +358,7 @@ impl History {
                     model.acked.insert(entry, bytes);
                     model.next += 1;
                 }
-                // A fault was still waiting for its operation.
+                // An injected fault was still pending.
                 (Known::No | Known::Maybe, Err(BookieError::ReadOnly { .. })) => {}
                 (Known::No | Known::Maybe, Err(error)) if error.remedy() == Remedy::OutcomeUnknown => {
                     model.unknown.entry(entry).or_default().push(bytes);

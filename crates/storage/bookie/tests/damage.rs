@@ -1,5 +1,6 @@
-//! Files that are not what was written: cut at every byte, bits flipped, missing, foreign, newer. Nothing is served that was not written,
-//! nothing that was acknowledged is called absent, and what lies behind the damage can be read.
+//! Corrupt files: truncated at every byte, with flipped bits, missing, foreign, or of a newer version. Nothing is
+//! served that was not written, nothing acknowledged is reported as absent, and data after the corruption stays
+//! readable.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -27,7 +28,7 @@ fn open(disk: &SimDisk) -> (BookieCore, Recovered) {
     try_open(disk).unwrap()
 }
 
-/// A copy of a disk on which everything is durable.
+/// Copies a disk on which everything is durable.
 fn copy(disk: &SimDisk) -> SimDisk {
     disk.after_crash(0)
 }
@@ -38,7 +39,8 @@ fn sync_all(disk: &SimDisk) {
     }
 }
 
-/// One unsealed segment with four commits of ledgers 1 and 2; where each commit begins, and the end.
+/// Writes one unsealed segment with four commits of ledgers 1 and 2. Returns the disk, and the offset of each commit
+/// followed by the end offset.
 fn unsealed() -> (SimDisk, Vec<u64>) {
     let disk = SimDisk::new(1);
     let (mut core, _) = open(&disk);
@@ -68,7 +70,7 @@ fn a_segment_cut_at_any_byte_of_its_last_commit_loses_no_other() {
         let file = disk.open(Path::new(SEGMENT), OpenMode::Write).unwrap();
         let len = file.len().unwrap();
         file.set_len(cut).unwrap();
-        // A torn write leaves zeros behind, a lost length nothing.
+        // A torn write leaves zeros; a lost length update leaves a shorter file.
         if cut % 2 == 0 {
             file.set_len(len).unwrap();
         }
@@ -78,7 +80,7 @@ fn a_segment_cut_at_any_byte_of_its_last_commit_loses_no_other() {
             assert_eq!(read(&core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 700, 0));
             assert_eq!(read(&core, 2, entry).unwrap(), entry_bytes(2, entry, entry - 1, 300, 0));
         }
-        // All of the last commit, or nothing.
+        // The last commit is either completely present or completely absent.
         let is_whole = cut >= last + record_bytes;
         for (ledger, len) in [(1, 700), (2, 300)] {
             match read(&core, ledger, 3) {
@@ -93,7 +95,7 @@ fn a_segment_cut_at_any_byte_of_its_last_commit_loses_no_other() {
     }
 }
 
-/// What an entry of the log may look like after damage at `offset`.
+/// Checks that reading an entry after corruption at `offset` has one of the allowed results.
 fn check_entry(core: &BookieCore, ledger: i64, entry: i64, len: usize, may_be_cut: bool, offset: u64) {
     match read(core, ledger, entry) {
         Ok(bytes) => assert_eq!(bytes, entry_bytes(ledger, entry, entry - 1, len, 0), "offset {offset}"),
@@ -101,7 +103,7 @@ fn check_entry(core: &BookieCore, ledger: i64, entry: i64, len: usize, may_be_cu
         Err(BookieError::InDoubt { .. }) if may_be_cut => {}
         Err(BookieError::UnknownLedgerState { .. }) => {}
         Err(BookieError::NoEntry { .. } | BookieError::NoLedger { .. }) if may_be_cut => {}
-        Err(error) => panic!("entry {entry} of ledger {ledger}, damage at {offset}: {error:?}"),
+        Err(error) => panic!("entry {entry} of ledger {ledger}, corruption at {offset}: {error:?}"),
     }
 }
 
@@ -114,7 +116,7 @@ fn a_flipped_bit_in_the_tail_is_found_and_hides_no_other_entry() {
         disk.flip_bit(Path::new(SEGMENT), offset, (offset % 8) as u8).unwrap();
         let (core, recovered) = match try_open(&disk) {
             Ok(opened) => opened,
-            // A single segment without a header cannot be told from a foreign file.
+            // A single segment without a header cannot be distinguished from a foreign file.
             Err(OpenError::Foreign { .. } | OpenError::OtherVersion { .. }) if offset < BLOCK as u64 => continue,
             Err(error) => panic!("offset {offset}: {error:?}"),
         };
@@ -137,7 +139,7 @@ fn a_flipped_bit_in_the_tail_is_found_and_hides_no_other_entry() {
     assert!(reported > 100, "{reported}");
 }
 
-/// A few sealed segments, then one in use.
+/// Writes a few sealed segments and an active one.
 fn sealed() -> SimDisk {
     let disk = SimDisk::new(1);
     let (mut core, _) = open(&disk);
@@ -200,16 +202,17 @@ fn damage_in_the_middle_of_the_tail_never_becomes_absence() {
             Err(BookieError::Damaged { file, offset, .. }) => assert_eq!((&*file, offset), ("1.seg", commits[1])),
             other => panic!("{other:?}"),
         }
-        assert!(matches!(read(&core, 1, 4), Err(BookieError::NoEntry { .. })), "it ends behind the damage");
+        assert!(matches!(read(&core, 1, 4), Err(BookieError::NoEntry { .. })), "the ledger ends after the corruption");
         assert!(matches!(read(&core, 99, 0), Err(BookieError::NoLedger { .. })), "the trail does not name it");
-        // The log goes on, and ledgers that begin behind the damage are not concerned.
+        // The log stays writable, and ledgers created after the corruption are unaffected.
         let born_later = core.reader().ledgers().len() as i64 + 100;
         add(&mut core, born_later, 0, 10).unwrap();
         assert!(read(&core, born_later, 0).is_ok());
     }
 }
 
-/// Ledger 9 is idle; then ledgers 1 to 3 share commits, one of which is ledger 8's only one.
+/// Writes one entry of ledger 9, which then stays idle, and three commits shared by ledgers 1 to 3. One of them also
+/// holds ledger 8's only entry.
 fn idle_and_busy() -> (SimDisk, Vec<u64>) {
     let disk = SimDisk::new(1);
     let (mut core, _) = open(&disk);
@@ -247,11 +250,11 @@ fn a_lost_commit_casts_doubt_on_its_own_ledgers_only() {
         for ledger in 1..=3 {
             assert!(is_damaged(read(&core, ledger, 1)), "ledger {ledger}");
             assert!(read(&core, ledger, 0).is_ok() && read(&core, ledger, 2).is_ok());
-            assert!(is_absent(read(&core, ledger, 3)), "it goes on behind the damage, so its end is known");
+            assert!(is_absent(read(&core, ledger, 3)), "the ledger continues after the corruption, so its end is known");
         }
         assert!(read(&core, 9, 0).is_ok());
         assert!(is_absent(read(&core, 9, 1)), "the idle ledger ends where it ended");
-        // All that the log ever knew of ledger 8 was there. Being asked to fence it makes it no emptier.
+        // Every record of ledger 8 was in the lost commit. Fencing the ledger must not make it look empty.
         if round == 0 {
             assert!(matches!(read(&core, 8, 0), Err(BookieError::UnknownLedgerState { .. })));
         }
@@ -259,7 +262,7 @@ fn a_lost_commit_casts_doubt_on_its_own_ledgers_only() {
         assert!(is_in_doubt(read(&core, 8, 0)));
         // A writer that outlived the restart may have been fenced in the lost commit.
         assert!(matches!(add(&mut core, 1, 3, 10), Err(BookieError::Fenced { .. })));
-        // The segment is left behind, and with it nothing is forgotten.
+        // Move on to another segment; the doubt must persist.
         for entry in 0..8 {
             add(&mut core, 100 + round, entry, 3000).unwrap();
         }
@@ -297,11 +300,11 @@ fn what_an_operator_gives_up_is_absent() {
     disk.flip_bit(Path::new(SEGMENT), commits[2], 0).unwrap();
     let config = BookieConfig { accept_damage: true, ..small() };
     let (mut core, recovered) = BookieCore::open(config, Arc::new(disk.clone())).unwrap();
-    assert_eq!(recovered.damage.len(), 1, "it is still said");
+    assert_eq!(recovered.damage.len(), 1, "the corruption is still reported");
     assert!(is_absent(read(&core, 1, 1)) && is_absent(read(&core, 8, 0)));
     assert!(add(&mut core, 1, 3, 10).is_ok());
     let (core, _) = open(&disk);
-    assert!(is_damaged(read(&core, 1, 1)), "the next start asks again");
+    assert!(is_damaged(read(&core, 1, 1)), "the acceptance applies to one start only");
 }
 
 #[test]
@@ -332,7 +335,7 @@ fn the_last_commit_is_reported_when_it_is_not_whole() {
     let body = commits[3] + commit_len(&disk, commits[3]) - 1;
     disk.flip_bit(Path::new(SEGMENT), body, 0).unwrap();
     let (core, recovered) = open(&disk);
-    assert!(recovered.damage.is_empty(), "nobody can tell it from one that a crash cut short");
+    assert!(recovered.damage.is_empty(), "this is indistinguishable from a write torn by a crash");
     let torn = recovered.torn.unwrap();
     assert_eq!((torn.path.as_path(), torn.offset), (Path::new(SEGMENT), commits[3]));
     assert!(is_absent(read(&core, 1, 3)));
@@ -342,7 +345,7 @@ fn the_last_commit_is_reported_when_it_is_not_whole() {
     assert_eq!(open(&disk).1.torn.unwrap().offset, commits[3], "also without its header");
 }
 
-/// Length of the record of an entry in the log, without its payload: head and header.
+/// The length of an entry's record without its payload: the record head and the entry header.
 const RECORD_LEN: u64 = 16 + 32;
 
 #[test]
@@ -373,7 +376,7 @@ fn behind_the_mark_of_the_end_damage_to_the_last_commit_is_no_torn_write() {
                 );
                 assert!((0..3).all(|entry| read(&core, ledger, entry).is_ok()));
             }
-            // The log goes on behind it.
+            // The log stays writable after the corruption.
             add(&mut core, 50 + round, 0, 10).unwrap();
             core.mark_end();
         }
@@ -389,7 +392,7 @@ fn damage_to_the_last_commit_of_a_copy_is_no_torn_write() {
     }
     let target = SimDisk::new(2);
     let mut copying = core.reader().copy();
-    // It does not belong to the copy.
+    // This add comes after the snapshot and is not copied.
     add(&mut core, 1, 4, 100).unwrap();
     while copying.step(&target).unwrap().is_some() {}
     let whole = open(&copy(&target)).0;
@@ -429,11 +432,12 @@ fn a_mark_that_is_cut_short_is_neither_damage_nor_loss() {
     }
 }
 
-/// Damage to the payloads of the newest commits: each of their entries is named, none more, and the end of the ledger is known.
+/// When the payloads of the newest commits are corrupt, exactly their entries are reported as corrupt, and the end of
+/// the ledger is known.
 #[test]
 fn every_damaged_entry_at_the_end_of_a_ledger_is_known() {
     let (disk, commits) = unsealed();
-    // In commits 1 to 3, behind the trail: the entry of ledger 1. Nothing behind the last one proves that it was whole.
+    // Corrupt ledger 1's entry in commits 1 to 3. Nothing follows the last commit to prove that it was complete.
     for commit in &commits[1..4] {
         let end_of_entry = commit + commit_len(&disk, *commit) - RECORD_LEN - 300 - 5;
         disk.flip_bit(Path::new(SEGMENT), end_of_entry, 3).unwrap();
@@ -501,7 +505,7 @@ fn whole_commits_missing_at_the_end_of_an_old_segment_are_reported() {
     assert!((0..20).all(|entry| !matches!(read(&core, 1, entry), Err(BookieError::NoEntry { .. }))));
     assert!(
         matches!(read(&core, 77, 0), Err(BookieError::NoLedger { .. })),
-        "the next segment's first commit tells whose"
+        "the next segment's first trail lists the affected ledgers"
     );
 }
 
@@ -539,7 +543,7 @@ fn what_is_not_this_log_is_refused() {
                 block[12..16].copy_from_slice(&checksum.to_le_bytes());
                 file.write_all_at(&block, 0).unwrap();
             },
-            "`log/1.seg` has format version 4, this program reads version 3: use the newer program",
+            "`log/1.seg` has format version 4, but this program reads version 3: use the newer version of hulse",
         ),
     ];
     for (name, spoil, expected) in cases {
@@ -552,12 +556,13 @@ fn what_is_not_this_log_is_refused() {
 
 #[test]
 fn a_commit_inside_a_payload_does_not_pass_for_one() {
-    // A client wraps a log's first commits into an entry, block-aligned. Only if it knew the log's number would they be taken for the log's own.
+    // A client embeds a log's first commits in an entry, block-aligned. They pass as the log's own only if the client
+    // knows the log's number.
     let (source, _) = unsealed();
     let file = source.open(Path::new(SEGMENT), OpenMode::Read).unwrap();
     let mut forged = vec![0; 2 * BLOCK];
     file.read_at(&mut forged, BLOCK as u64).unwrap();
-    // The entry is the third record of its commit, behind an empty trail and its ledger's state.
+    // The entry is the third record of its commit, after an empty trail and its ledger's state.
     let before_payload = 40 + (16 + 8) + (16 + 31) + 16 + 32;
     let payload = [vec![0; BLOCK - before_payload], forged].concat();
     let bytes = [entry_bytes(7, 0, -1, 0, 0).to_vec(), payload].concat();
@@ -568,7 +573,7 @@ fn a_commit_inside_a_payload_does_not_pass_for_one() {
         let bytes = bookkeeper_proto::EntryBuf::verbatim(bytes.clone().into()).unwrap();
         add_all(&mut core, vec![AddOp { bytes, ..add_op(7, 0, 0) }]).remove(0).unwrap();
         sync_all(&disk);
-        // Damage to the commit's header makes the scan look at every block behind it.
+        // A corrupt commit header makes the scan check every following block.
         disk.flip_bit(Path::new(SEGMENT), BLOCK as u64, 0).unwrap();
         let (core, _) = open(&disk);
         assert_eq!(!core.reader().ledgers().is_empty(), passes);
@@ -577,7 +582,8 @@ fn a_commit_inside_a_payload_does_not_pass_for_one() {
 
 const GOLDEN: &str = "tests/golden";
 
-/// A log with everything a log can hold: two segments, one of them sealed, and a sorted one that took over what lived in a third.
+/// Writes a log with everything that a log can hold: two segments, one of them sealed, and a sorted segment with the
+/// live entries of a third.
 fn write_golden() -> SimDisk {
     let disk = SimDisk::new(1);
     let (mut core, _) = BookieCore::open(eager(small()), Arc::new(disk.clone())).unwrap();
@@ -605,7 +611,7 @@ fn write_golden() -> SimDisk {
     disk
 }
 
-/// Copies the files of a golden folder onto a disk.
+/// Copies the files of a golden directory onto a simulated disk.
 fn golden(version: &str) -> SimDisk {
     let disk = SimDisk::new(2);
     let root = Path::new(GOLDEN).join(version);
@@ -649,7 +655,7 @@ fn golden_folders_of_all_versions_open() {
         for round in 0..3 {
             let (mut core, recovered) = open(&disk);
             assert_eq!((recovered.sorted_segments, recovered.scanned_segments), (sorted, 1), "{version}");
-            // A segment of an older version takes no more commits.
+            // A segment with an older format version receives no more commits.
             let more = if version == "v2" { round.min(1) } else { 0 };
             assert_eq!(recovered.segments, segments + more, "{version}");
             assert!(recovered.damage.is_empty());

@@ -1,4 +1,4 @@
-//! Looking at a log without opening it: what is there is found, what is damaged is said, nothing is changed.
+//! Offline inspection of a log: all content is found, corruption is reported, and nothing is changed.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -20,7 +20,7 @@ fn small() -> BookieConfig {
     BookieConfig { segment_bytes: 32 << 10, ..config() }
 }
 
-/// A log with sealed segments and one that takes commits: ledgers 1 and 2 have ten entries each.
+/// Writes a log with sealed segments and an active one. Ledgers 1 and 2 have ten entries each.
 fn log() -> SimDisk {
     let disk = SimDisk::new(1);
     let (mut core, _) = BookieCore::open(small(), Arc::new(disk.clone())).unwrap();
@@ -131,7 +131,7 @@ fn damage_is_said_and_what_is_whole_is_found() {
     assert!(!content.entries.contains(&victim));
     assert!(content.is_sealed && content.entries.len() > 1);
 
-    // Without its header no record can be told from other bytes.
+    // Without the segment header, records cannot be distinguished from other bytes.
     file.write_all_at(&[0; 16], 0).unwrap();
     let broken = found(&disk).remove(0);
     assert_eq!(broken.read().unwrap_err().kind(), ErrorKind::InvalidData);

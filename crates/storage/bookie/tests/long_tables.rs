@@ -1,4 +1,4 @@
-//! Ledgers with more of an index than its cache holds: many entries in a segment, or many segments.
+//! Ledgers whose index is larger than the index cache: many entries in one segment, or many segments.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -12,7 +12,7 @@ use disk::{Disk, OpenMode};
 
 use crate::common::{add, add_all, add_op, config, delete, entry_bytes, read};
 
-/// Of each ledger. They fill two segments, and a part of a third.
+/// Entries per ledger. Together they fill two segments and part of a third.
 const ENTRIES: i64 = 40_000;
 
 fn open(disk: &SimDisk) -> BookieCore {
@@ -57,7 +57,7 @@ fn a_damaged_page_hides_nothing_whether_it_was_known_before_or_not() {
     let (disk, first) = (written(), Path::new("log/1.seg"));
     let known = open(&disk);
     all_over().for_each(|entry| check(&known, entry));
-    // The index is the last thing before the footer; 4 000 slots of ledger 2 lie here.
+    // The index is the last data before the footer. It ends with at least 4000 slots of ledger 2.
     let mut bytes = vec![0; (2 << 20) - disk::BLOCK];
     disk.open(first, OpenMode::Read).unwrap().read_at(&mut bytes, 0).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64;
@@ -72,7 +72,7 @@ fn a_ledger_that_is_strewn_over_many_segments_is_read_once() {
     let disk = SimDisk::new(0);
     let config = BookieConfig { segment_bytes: 64 << 10, index_cache_bytes: 1 << 10, ..config() };
     let mut core = BookieCore::open(config, Arc::new(disk.clone())).unwrap().0;
-    // Too far apart for one read.
+    // Ledger 1's entries are too far apart to be read together.
     let ops = (0..200).flat_map(|entry| [add_op(1, entry, 1), add_op(2, entry, 10 << 10)]);
     assert!(add_all(&mut core, ops.collect()).iter().all(Result::is_ok));
     assert!(core.reader().stats().segments > 30);

@@ -1,4 +1,4 @@
-//! What a bookie answers: keys, fences, LACs, deletions, full and failing disks.
+//! A bookie's responses: master keys, fences, LACs, deletions, and full and failing disks.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -21,7 +21,7 @@ fn open(disk: &SimDisk) -> BookieCore {
     core
 }
 
-/// A short name for an answer.
+/// A short name for a result.
 fn name<T>(result: &Result<T, BookieError>) -> &'static str {
     match result {
         Ok(_) => "ok",
@@ -34,7 +34,7 @@ fn name<T>(result: &Result<T, BookieError>) -> &'static str {
         Err(BookieError::ReadOnly { .. }) => "read-only",
         Err(BookieError::TooManyRequests { .. }) => "too many",
         Err(BookieError::WriteFailed { .. }) => "unknown outcome",
-        Err(BookieError::Damaged { .. }) => "damaged",
+        Err(BookieError::Damaged { .. }) => "corrupt",
         Err(BookieError::InDoubt { .. }) => "in doubt",
         Err(BookieError::UnknownLedgerState { .. }) => "unknown state",
         Err(BookieError::ReadFailed { .. }) => "read failed",
@@ -42,10 +42,11 @@ fn name<T>(result: &Result<T, BookieError>) -> &'static str {
     }
 }
 
-/// Requests and answers, one after the other, on ledgers 1 and 2; `restart` closes the bookie and opens it again.
+/// Runs a script of requests and compares the results. `restart` closes the bookie and opens it again.
 ///
-/// `a E` add entry E to ledger 1, `A E` with the wrong key, `r E` by recovery, `f` fence, `F` with the wrong key, `d` delete,
-/// `l E` explicit LAC, `? E` read, `last`, `lac`.
+/// `a E` adds entry E to ledger 1, `A E` does so with the wrong key, and `r E` as a recovery add. `f` fences, and `F`
+/// does so with the wrong key. `d` deletes, `l E` writes an explicit LAC, and `? E` reads. `last` and `lac` query the
+/// last entry and the LAC.
 fn check(requests: &str, expected: &str) {
     let disk = SimDisk::new(1);
     let mut core = open(&disk);
@@ -100,19 +101,19 @@ fn answers() {
     check("? 0, last, lac, ledgers", "no ledger, no ledger, no ledger, 0");
     check("a 0, ? 0, ? 1, last, lac, ledgers", "ok, ok, no entry, 0, -1, 1");
     check("a 0, a 1, a 2, lac, restart, lac, last", "ok, ok, ok, 1, 1, 2");
-    // The first add brings the key.
+    // The first add sets the master key.
     check("a 0, A 1, F, restart, A 1, a 1", "ok, unauthorized, unauthorized, unauthorized, ok");
     check("A 0, a 0", "ok, unauthorized");
-    // A fence holds for all but recovery, also across a restart, and makes an unknown ledger known.
+    // A fence blocks all adds except recovery adds, survives a restart, and creates an unknown ledger.
     check("a 0, f, a 1, r 1, ? 1, restart, a 2, r 2", "ok, ok, fenced, ok, ok, fenced, ok");
     check("f, a 0, restart, a 0, last, ? 0", "ok, fenced, fenced, -1, no entry");
     check("f, ? 9223372036854775807", "ok, no entry");
     check("f, f, A 0", "ok, ok, unauthorized");
-    // Explicit LAC counts beside the headers'.
+    // The LAC is the higher of the explicit one and those in entry headers.
     check("a 0, l 7, lac, restart, lac, a 1, lac", "ok, ok, 7, 7, ok, 7");
     check("l 3, lac, ? 3, l-short", "ok, 3, no entry, bad request");
     check("a 0, a 1, a 2, l 0, lac", "ok, ok, ok, ok, 1");
-    // A deleted ledger is unknown to everybody and stays so.
+    // A deleted ledger is unknown to every request and stays deleted.
     check(
         "a 0, d, ? 0, a 1, r 1, f, last, ledgers",
         "ok, ok, no ledger, no ledger, no ledger, no ledger, no ledger, 0",
@@ -159,7 +160,7 @@ fn the_order_between_a_fence_and_adds_of_one_commit_holds() {
     assert_eq!(answers, ["ok", "fenced"]);
 }
 
-/// Fills a few segments with two ledgers.
+/// Adds large entries to one ledger, to fill a few segments.
 fn fill(core: &mut BookieCore, ledger: i64, entries: std::ops::Range<i64>) {
     for entry in entries {
         add(core, ledger, entry, 3000).unwrap();
@@ -256,12 +257,12 @@ fn a_full_disk_refuses_entries_and_takes_them_again() {
     }
     let refused = refused.expect("the disk is full at some time");
     assert!(core.is_read_only() && core.reader().stats().read_only);
-    // Reads, fences and deletions go on.
+    // Reads, fences and deletions still work.
     assert_eq!(read(&core, 2, refused - 1).unwrap().len(), 3032);
     assert_eq!(name(&read(&core, 2, refused)), "no entry");
     fence(&mut core, 2).unwrap();
     delete(&mut core, 1).unwrap();
-    // The dead segments are room enough.
+    // Reusing the dead segments provides enough space.
     core.tick();
     add(&mut core, 3, 0, 3000).unwrap();
     assert!(!core.is_read_only());
@@ -285,7 +286,7 @@ fn a_write_that_hits_the_end_of_the_disk_is_not_acknowledged_and_may_be_repeated
 
 #[test]
 fn after_a_failed_write_or_sync_the_outcome_is_unknown_and_the_segment_takes_no_more() {
-    // Operation 0 is the commit's write, 1 its sync.
+    // Operation 0 is the commit's write, and operation 1 its fsync.
     for failing in [0, 1] {
         let disk = SimDisk::new(1);
         let mut core = open(&disk);
@@ -305,7 +306,7 @@ fn after_a_failed_write_or_sync_the_outcome_is_unknown_and_the_segment_takes_no_
         for seed in 0..20 {
             let mut core = open(&disk.after_crash(seed));
             assert!(read(&core, 1, 0).is_ok() && read(&core, 1, 2).is_ok() && read(&core, 2, 1).is_ok());
-            // The key of ledger 2 was in the failed commit first.
+            // The master key of ledger 2 was first written in the failed commit.
             let op = AddOp { key: OTHER_KEY, ..add_op(2, 5, 1) };
             assert_eq!(name(&add_all(&mut core, vec![op])[0]), "unauthorized");
         }
@@ -406,11 +407,11 @@ fn the_last_number_is_kept_and_counts_as_no_ledger() {
     let config = BookieConfig { segment_bytes: 64 << 10, pool_segments: 0, ..BookieConfig::default() };
     let (bookie, _) = Bookie::open(config.clone(), real.clone()).unwrap();
     assert_eq!(bookie.kept_number(), 0);
-    // More than one segment holds.
+    // Write more values than one segment holds.
     (1..=40).for_each(|number| bookie.keep_number(number).unwrap());
     bookie.keep_number(7).unwrap();
     assert!(bookie.ledgers().is_empty() && bookie.stats().ledgers == 0);
-    assert!(bookie.stats().segments <= 2, "nobody wants the old ones: {:?}", bookie.stats());
+    assert!(bookie.stats().segments <= 2, "segments with old values are freed: {:?}", bookie.stats());
     bookie.close();
     assert_eq!(name(&bookie.keep_number(8)), "gone");
     drop(bookie);
@@ -437,7 +438,7 @@ fn a_backlog_is_read_in_large_pieces() {
     }
     let first = reader.read_many(LedgerId(1), EntryId(0), EntryId(299), 600 << 10).unwrap();
     let again = reader.read_many(LedgerId(1), EntryId(100), EntryId(299), 600 << 10).unwrap();
-    assert_eq!(first[0], common::entry_bytes(1, 0, -1, 5000, 0), "memory that somebody reads is not used again");
+    assert_eq!(first[0], common::entry_bytes(1, 0, -1, 5000, 0), "a buffer that is still referenced is not reused");
     assert_eq!(again[0], common::entry_bytes(1, 100, 99, 5100, 0));
 }
 
@@ -457,7 +458,8 @@ fn a_reader_of_one_entry_after_the_other_is_read_ahead_for() {
         let reads = reader.stats().reads_from_disk - before;
         assert!(reads < 20, "round {round}: {reads}");
     }
-    // One that jumps is not, and what was read ahead is not what was added since, nor of a deleted ledger.
+    // Random reads cause no read-ahead. The cache never serves an entry that was overwritten since, or one of a deleted
+    // ledger.
     for entry in [5, 900, 30, 31, 32] {
         read(&core, 1, entry).unwrap();
     }

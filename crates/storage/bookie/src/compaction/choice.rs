@@ -1,47 +1,50 @@
-//! Which segments are merged next. No I/O, no state.
+//! Chooses the segments to merge next. This module has no I/O and no state.
 
 use crate::format::SegmentId;
 use crate::sorted::MAX_SOURCES;
 use crate::state::Tier;
 
-/// A segment with less to win waits for a periodic compaction, however little of it lives.
+/// A segment that would free less than this waits for a periodic compaction, however small its live fraction is.
 const WORTH_SWEEPING_BYTES: u64 = 4 << 20;
 
-/// A sealed segment that is neither damaged nor in work.
+/// A sealed segment that is neither corrupt nor being merged.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct Candidate {
     pub(super) id: SegmentId,
     pub(super) tier: Tier,
-    /// What freeing it brings.
+    /// The disk space that freeing the segment reclaims, in bytes.
     pub(super) used_bytes: u64,
-    /// One that was sealed early is mostly a hole, and takes no room.
+    /// Whether commits filled most of the file. A segment that was sealed early is mostly a hole and uses little disk
+    /// space.
     pub(super) was_filled: bool,
     pub(super) live_bytes: u64,
-    /// Live ones, estimated.
+    /// The estimated number of live entries.
     pub(super) entries: u64,
 }
 
+/// Which segments a merge should take as sources.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Want<'a> {
-    /// Segments whose live share is below.
+    /// Segments whose live fraction is below this threshold.
     Below(f64),
-    /// Segments of the log whose live share is below, and so small that they need not wait for a periodic compaction.
+    /// Nearly empty log segments: their live fraction is below this threshold, which is so low that they need not wait
+    /// for a periodic compaction.
     Crumbs(f64),
-    /// All of the log.
+    /// All log segments.
     Log,
-    /// These, of the log.
+    /// Exactly these log segments.
     These(&'a [SegmentId]),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Limits {
-    /// Live bytes; a single segment may hold more.
+    /// The maximum live bytes per merge. A single segment may exceed it.
     pub(super) batch_bytes: u64,
-    /// A single segment may hold more.
+    /// The maximum number of entries per merge. A single segment may exceed it.
     pub(super) entries: u64,
-    /// What may be written.
+    /// The disk space available for the output, in bytes.
     pub(super) space_bytes: u64,
-    /// Sorted segments that are smaller go along with others.
+    /// Sorted segments smaller than this are added to merges of other segments.
     pub(super) small_bytes: u64,
 }
 
@@ -50,20 +53,21 @@ impl Candidate {
         self.live_bytes as f64 / self.used_bytes.max(1) as f64
     }
 
-    /// What compaction of segments below this usage wins with it.
+    /// Returns the bytes that a compaction with this threshold would reclaim from the segment.
     pub(super) fn gain(&self, threshold: f64) -> u64 {
         if self.usage() < threshold { self.used_bytes.saturating_sub(self.output_bytes()) } else { 0 }
     }
 
-    /// An upper bound for what its live records take in a sorted segment.
+    /// Returns an upper bound on the size of the segment's live records in a sorted segment.
     fn output_bytes(&self) -> u64 {
         self.live_bytes + self.live_bytes / 32 + self.entries * 16 + 4 * disk::BLOCK as u64
     }
 }
 
-/// The segments to merge, lowest usage first; empty if there is nothing to do, or no room for it.
+/// Returns the segments to merge, lowest usage first. The result is empty if there is nothing to do or not enough disk
+/// space.
 pub(super) fn choose(mut all: Vec<Candidate>, want: Want<'_>, limits: Limits) -> Vec<SegmentId> {
-    // What is dead will be freed without being read.
+    // Dead segments are freed without being read.
     all.retain(|candidate| candidate.live_bytes > 0);
     let is_wanted = |candidate: &Candidate| match want {
         Want::Below(threshold) => candidate.usage() < threshold,
@@ -98,14 +102,16 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Want<'_>, limits: Limits) ->
     for candidate in &wanted {
         taken_bytes = take(candidate, &mut chosen);
     }
-    // Without this the leftovers of many small merges would pile up. What is rewritten on this occasion is less than what is anyway.
+    // Add small sorted segments, because the outputs of many small merges would otherwise pile up. The extra data
+    // rewritten is kept in proportion to the data that is rewritten anyway.
     if !chosen.is_empty() && matches!(want, Want::Below(_) | Want::Crumbs(_)) {
         others.retain(|candidate| candidate.tier == Tier::Sorted && candidate.used_bytes < limits.small_bytes);
         others.sort_by_key(|candidate| (candidate.used_bytes, candidate.id));
         let mut small_bytes = 0;
         for candidate in &others {
             let goes_along = match want {
-                // These merges are many: like the digits of a counter, their leftovers grow in size and not in number.
+                // These merges are frequent. Combining their outputs like the digits of a counter makes them grow in
+                // size rather than in number.
                 Want::Crumbs(_) => candidate.live_bytes <= 2 * (taken_bytes + small_bytes),
                 _ => small_bytes + candidate.live_bytes <= taken_bytes,
             };
@@ -125,7 +131,8 @@ mod tests {
 
     const MB: u64 = 1 << 20;
 
-    /// Segments as `id:live` of 64 MB in the log; with `s` sorted, and as long as what lives in them but for 10 %.
+    /// Each segment is written `id:live`, with the live size in MB. Log segments are 64 MB long. The prefix `s` denotes
+    /// a sorted segment that is 90 % live.
     fn check(segments: &str, want: Want<'_>, limits: Limits, expected: &[u64]) {
         let candidate = |text: &str| {
             let (tier, text) = match text.strip_prefix('s') {
@@ -158,13 +165,13 @@ mod tests {
         check("5:60 3:60 4:0", Want::Log, limits, &[3]);
         check("5:40 3:40 s4:40", Want::Log, limits, &[3, 5]);
         check("5:60 3:30 6:20", Want::These(&[SegmentId(3), SegmentId(6)]), limits, &[3, 6]);
-        // One that is too large goes alone.
+        // A segment that exceeds the limits is merged alone.
         check("1:30 2:31", below, Limits { batch_bytes: MB, ..limits }, &[1]);
         check("1:30 2:31", below, Limits { entries: 1000, ..limits }, &[1]);
-        // Little room: what fits.
+        // With little disk space, only the segments that fit are chosen.
         check("1:30 2:3 3:4", below, Limits { space_bytes: 5 * MB, ..limits }, &[2]);
         check("1:30 2:31", below, Limits { space_bytes: 5 * MB, ..limits }, &[]);
-        // Small sorted ones go along, as long as they are less than the others.
+        // Small sorted segments are added as long as they total less than the other sources.
         check("1:30 s2:20 s3:5 s4:10 s9:90", below, limits, &[1, 3, 4]);
         check("1:60 s2:20 s3:5", below, limits, &[]);
         check("1:30 s3:5", Want::Log, limits, &[1]);

@@ -1,43 +1,51 @@
+//! Compaction settings.
+
 use std::time::Duration;
 
-/// When and how fast live data is moved out of segments that are mostly dead. The names of the original's keys are in brackets.
+/// When and how fast live entries are moved out of mostly dead segments. The names in parentheses are BookKeeper's
+/// configuration keys.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CompactionConfig {
-    /// Frequent, of segments that are nearly dead (`minorCompactionThreshold`, `minorCompactionInterval`, `minorCompactionMaxTimeMillis`).
+    /// The frequent compaction of nearly dead segments (`minorCompactionThreshold`, `minorCompactionInterval`,
+    /// `minorCompactionMaxTimeMillis`).
     pub minor: Option<Rewriting>,
-    /// Rare, of segments that are dead in part (`majorCompactionThreshold`, `majorCompactionInterval`, `majorCompactionMaxTimeMillis`).
+    /// The infrequent compaction of partly dead segments (`majorCompactionThreshold`, `majorCompactionInterval`,
+    /// `majorCompactionMaxTimeMillis`).
     pub major: Option<Rewriting>,
-    /// `isThrottleByBytes`, `compactionRateByBytes`, `compactionRateByEntries`. Does not hold back [`CompactionConfig::at_once`].
+    /// The rate limit (`isThrottleByBytes`, `compactionRateByBytes`, `compactionRateByEntries`). It does not apply to
+    /// [`CompactionConfig::sort_immediately`].
     pub rate: CompactionRate,
-    /// Every sealed segment of the log is sorted at once: for a sorted tier on other disks than the log (`ledgerDirectories` apart from
-    /// `journalDirectories`), where the log's disks need hold little.
+    /// Whether every log segment is sorted as soon as it is sealed. This is meant for a sorted tier on other disks than
+    /// the log (`ledgerDirectories` separate from `journalDirectories`), so that the log's disks can be small.
     pub at_once: bool,
-    /// Also sort old segments whose ledgers are strewn; `None`: only what is mostly dead is rewritten.
+    /// When to also sort old segments with heavily interleaved ledgers. With `None`, only mostly dead segments are
+    /// rewritten.
     pub strewn: Option<Strewn>,
-    /// Whether minor and major compaction go on while the disk is full, out of half of [`crate::BookieConfig::reserve_bytes`]
-    /// (`isForceGCAllowWhenNoSpace`). Dead segments are freed in any case.
+    /// Whether minor and major compaction continue while the disk is full, using half of
+    /// [`crate::BookieConfig::reserve_bytes`] (`isForceGCAllowWhenNoSpace`). Dead segments are freed in any case.
     pub when_full: bool,
-    /// Live bytes that are merged at a time, at most; more only if a single segment holds more. What a merge needs in space for a while.
-    /// At most 2 GiB.
+    /// The maximum live bytes per merge, exceeded only if a single segment holds more. A merge temporarily needs this
+    /// much disk space. Capped at 2 GiB.
     pub batch_bytes: u64,
-    /// Memory for one merge, in bytes. A merge of a batch reads its sources once for each time its live bytes fill the memory.
+    /// Memory for one merge, in bytes. A merge reads its sources once for each time that their live bytes fill this
+    /// memory.
     pub memory_bytes: usize,
 }
 
-/// One of the two periodic compactions.
+/// The settings of minor or major compaction.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rewriting {
-    /// Segments whose live share is below, from 0 to 1.
+    /// Segments whose live fraction is below this value (0 to 1) are compacted.
     pub threshold: f64,
-    /// From the end of one to the start of the next.
+    /// The time from the end of one run to the start of the next.
     pub interval: Duration,
-    /// No merge begins after so long.
+    /// A run starts no further merge after this time.
     pub max_run_time: Option<Duration>,
 }
 
 impl Rewriting {
-    /// From the numbers of the original's configuration, where a threshold or an interval of 0 or less means "off", and so does a maximal
-    /// time mean "unlimited". A threshold above 1 counts as 1.
+    /// Converts BookKeeper's configuration values. A threshold or interval of 0 or less disables the compaction, and a
+    /// maximum time of 0 or less means unlimited. A threshold above 1 counts as 1.
     pub fn from_keys(threshold: f64, interval_seconds: i64, max_time_ms: i64) -> Option<Rewriting> {
         let interval = u64::try_from(interval_seconds).ok().filter(|seconds| *seconds > 0)?;
         let max_time = u64::try_from(max_time_ms).ok().filter(|ms| *ms > 0);
@@ -49,7 +57,7 @@ impl Rewriting {
     }
 }
 
-/// How fast records are moved.
+/// The rate limit of compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionRate {
     Unlimited,
@@ -58,7 +66,7 @@ pub enum CompactionRate {
 }
 
 impl CompactionRate {
-    /// What each of so many gets.
+    /// Returns the rate for each of `n` compactors that share this limit.
     pub(crate) fn shared_by(self, n: usize) -> CompactionRate {
         let share = |rate: u64| (rate / n.max(1) as u64).max(1);
         match self {
@@ -69,18 +77,20 @@ impl CompactionRate {
     }
 }
 
-/// When a segment is sorted although it lives: reading one of its ledgers back would be a seek for every few entries. Each segment of the log
-/// is rewritten for this reason at most once, since sorted ones are not strewn.
+/// When to sort a segment although its entries are live, because its ledgers are so interleaved that reading one back
+/// would need a seek every few entries. A log segment is rewritten for this reason at most once, since sorted segments
+/// are not interleaved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Strewn {
-    /// Time since it was sealed, or since the start, after which what is short-lived has died.
+    /// The minimum time since the segment was sealed, or since the bookie started. Short-lived ledgers should be
+    /// deleted by then.
     pub min_age: Duration,
-    /// Its live ledgers have fewer live bytes than this in it, on average.
+    /// The segment is sorted if its live ledgers average fewer live bytes in it than this.
     pub max_run_bytes: u64,
 }
 
 impl Default for CompactionConfig {
-    /// The original's: 0.2 every hour, 0.8 every day, 1000 entries a second.
+    /// BookKeeper's defaults: threshold 0.2 every hour, threshold 0.8 every day, and 1000 entries per second.
     fn default() -> CompactionConfig {
         CompactionConfig {
             minor: Rewriting::from_keys(0.2, 3600, -1),

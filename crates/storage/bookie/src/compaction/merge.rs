@@ -1,7 +1,8 @@
-//! One merge: reads what lives in its sources and writes it, sorted, into one file. Bounded memory, one small piece of work per step.
+//! One merge: reads the live entries of its source segments and writes them, sorted, to one file. Memory is bounded,
+//! and each step does a small unit of work.
 //!
-//! The live entries are taken in windows that fit into the memory: those of the next ledgers are looked up in the sources' indexes, read
-//! source by source in the order of their offsets, and written in the order of ledger and entry.
+//! The live entries are processed in windows that fit into memory. The entries of the next ledgers are looked up in the
+//! sources' indexes, read source by source in offset order, and written in order of ledger and entry.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -27,28 +28,28 @@ use crate::state::{Index, Role, Segment, Tier};
 
 /// Records with a gap of up to this many bytes between them are read together.
 const MAX_GAP_BYTES: u64 = 64 << 10;
-/// What is read or written at once, in bytes.
+/// Bytes read or written per step.
 const PIECE_BYTES: u64 = 1 << 20;
 /// Ledgers that are looked up in one step.
 const LEDGERS_PER_STEP: usize = 64;
 
-/// Why a merge was given up.
+/// Why a merge was abandoned.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MergeError {
     #[error("cannot compact segment `{file}`, which cannot be read at offset {offset}")]
     Source { segment: SegmentId, file: String, offset: u64, source: io::Error },
     #[error("cannot write the sorted segment `{file}`")]
     Output { file: String, source: io::Error },
-    #[error("cannot tell whether the sorted segment `{file}` has got its name durably")]
+    #[error("cannot tell whether the rename of the sorted segment `{file}` is durable")]
     Unnamed { file: String, source: io::Error },
 }
 
-/// What a merge has made.
+/// The result of a merge.
 pub(super) struct Merged {
-    /// `None`: nothing was alive any more.
+    /// The new sorted segment, or `None` if no entry was live any more.
     pub(super) segment: Option<Segment>,
     pub(super) sources: BTreeSet<SegmentId>,
-    /// All that had entries in the sources, sorted.
+    /// All ledgers that had entries in the sources, sorted.
     pub(super) ledgers: Vec<LedgerId>,
     pub(super) entries: u64,
 }
@@ -59,12 +60,12 @@ pub(super) struct Merge {
     pool: Arc<BlockPool>,
     stamp: Stamp,
     unfinished: PathBuf,
-    /// By age.
+    /// The source segments, oldest first.
     sources: Vec<Source>,
     ids: BTreeSet<SegmentId>,
     ledgers: Vec<LedgerId>,
     next_ledger: usize,
-    /// The rest of the last ledger that was looked up, in order.
+    /// The remaining entries of the last ledger that was looked up, in order.
     planned: VecDeque<Planned>,
     window: Window,
     output: Output,
@@ -78,7 +79,7 @@ enum Stage {
     Reading,
     Writing,
     Ending,
-    /// Reading back this piece.
+    /// Reading back the chunk with this index.
     Checking(usize),
     Naming,
 }
@@ -91,7 +92,7 @@ struct Source {
     name: String,
 }
 
-/// An entry and where it is.
+/// An entry to be copied, and its location in a source.
 #[derive(Clone, Copy, Debug)]
 struct Planned {
     ledger: LedgerId,
@@ -100,10 +101,10 @@ struct Planned {
     source: u32,
 }
 
-/// An entry of the window.
+/// An entry in the current window.
 struct Pick {
     planned: Planned,
-    /// Where its body is in the arena.
+    /// The offset of the entry's body in the arena.
     at: usize,
     body_crc: u32,
     recovery: bool,
@@ -114,7 +115,7 @@ struct Pick {
 struct Window {
     picks: Vec<Pick>,
     arena: Vec<u8>,
-    /// The picks by source and offset.
+    /// Indexes into `picks`, ordered by source and offset.
     reads: Vec<u32>,
     next_read: usize,
     next_write: usize,
@@ -140,7 +141,7 @@ enum Run {
 }
 
 impl Merge {
-    /// Marks the segments as sources; those that are not there any more are left out.
+    /// Marks the chosen segments as sources, skipping those that no longer exist.
     pub(super) fn begin(shared: Arc<Shared>, chosen: &[SegmentId]) -> Merge {
         let mut sources = Vec::new();
         let mut ledgers = Vec::new();
@@ -188,7 +189,7 @@ impl Merge {
         }
     }
 
-    /// The next piece of work; at the end what was made.
+    /// Does the next unit of work. The last step returns the result.
     pub(super) fn step(&mut self, pace: &mut Pace) -> Result<Option<Merged>, MergeError> {
         self.stage = match self.stage {
             Stage::Opening => {
@@ -203,14 +204,14 @@ impl Merge {
                 Stage::Checking(0)
             }
             Stage::Checking(piece) => self.check(piece).map_err(|source| self.output_failed(source))?,
-            // What was left out because its ledger is deleted would be missing if a crash took the mark back.
+            // Entries omitted because their ledger is deleted would be lost if a crash undid the tombstone.
             Stage::Naming if self.has_unmarked() => Stage::Naming,
             Stage::Naming => return self.name().map(Some),
         };
         Ok(None)
     }
 
-    /// Whether it can only go on when the log has made some deletion durable.
+    /// Whether the merge is blocked until the log has made a tombstone durable.
     pub(super) fn waits_for_log(&self) -> bool {
         self.stage == Stage::Naming && self.has_unmarked()
     }
@@ -220,10 +221,10 @@ impl Merge {
         state.unmarked.iter().any(|ledger| self.ledgers.binary_search(ledger).is_ok())
     }
 
-    /// Removes what was written, and lets go of the sources.
+    /// Removes the output and releases the sources.
     pub(super) fn abandon(&self) {
         if self.output.file.is_some() {
-            // If it stays, the next start removes it.
+            // If the removal fails, the next start removes the file.
             let _ = self.shared.sorted_disk.remove(&self.unfinished);
         }
         let mut state = self.shared.state.write();
@@ -234,7 +235,8 @@ impl Merge {
         }
     }
 
-    /// The new file may come back with the next start, whatever happens to its ledgers until then.
+    /// Keeps the tombstones of the output's ledgers for the life of this process, because the new file may reappear at
+    /// the next start whatever happens to those ledgers until then.
     pub(super) fn mention_for_ever(&self) {
         let Some((_, runs)) = &self.output.finished else { return };
         let mut state = self.shared.state.write();
@@ -256,7 +258,7 @@ impl Merge {
 
     fn create(&self) -> io::Result<Arc<dyn DiskFile>> {
         let (disk, folder) = self.shared.tier(Tier::Sorted);
-        // Once in a life: it may be there without being durable, after a kill.
+        // Done once per process: after a kill, the directory may exist without being durable.
         if !self.shared.compaction.has_folder() {
             disk.create_dir(folder)?;
             disk.sync_dir(folder.parent().unwrap_or(Path::new("")), SYNC_SORTED_FOLDER)?;
@@ -305,11 +307,12 @@ impl Merge {
         Ok(Stage::Reading)
     }
 
-    /// The entries of one ledger that the sources have the newest of, in order.
+    /// Returns, in order, the entries of one ledger whose newest version is in the sources.
     fn look_up(&self, ledger: LedgerId) -> Result<Vec<Planned>, MergeError> {
         let mut parts = Vec::new();
         let mut others = Vec::new();
-        // The new segment gets the age of the youngest source, whatever that holds, and would hide what lies between.
+        // The new segment gets the age of the youngest source, whatever that source holds, so it would hide newer
+        // versions in segments between the sources.
         let (Some(oldest), Some(youngest)) = (self.sources.first(), self.sources.last()) else { return Ok(Vec::new()) };
         {
             let state = self.shared.state.read();
@@ -318,7 +321,7 @@ impl Merge {
                 let source = self.sources.iter().position(|source| source.stamp == segment.stamp);
                 let run = match &segment.index {
                     Index::Sealed(runs) => runs.get(ledger).map(Run::Sealed),
-                    // Those that take commits are newer than every source.
+                    // Active segments are newer than every source.
                     Index::Open(runs) => runs.get(&ledger).map(|run| Run::Open(run.table.clone())),
                 };
                 match (run, source) {
@@ -335,7 +338,7 @@ impl Merge {
             let planned = |(entry, location)| Planned { ledger, entry, location, source: *source as u32 };
             found.extend(table.iter().map(planned));
         }
-        // A later source has the newer one.
+        // Of several versions of an entry, keep the one from the latest source.
         if !found.is_sorted_by(|a, b| a.entry < b.entry) {
             found.sort_by_key(|planned| (planned.entry, std::cmp::Reverse(planned.source)));
             found.dedup_by_key(|planned| planned.entry);
@@ -371,7 +374,7 @@ impl Merge {
         let id = source.stamp.generation;
         let table = self.reader.load_table(ledger, &source.stamp, run);
         let table = table.map_err(|error| source.failed(run.table_at, error))?;
-        // The table was damaged, and so are commits.
+        // If the table was corrupt, loading it scanned the segment and may have found corrupt commits too.
         let damaged = self.shared.state.read().segments.get(&id).and_then(|segment| segment.damaged.first().cloned());
         match damaged {
             Some(range) => Err(source.failed(range.offset, io::ErrorKind::InvalidData.into())),
@@ -379,7 +382,7 @@ impl Merge {
         }
     }
 
-    /// Reads the next records of the window that lie near each other in one source.
+    /// Reads the next records of the window that are close together in one source.
     fn read(&mut self, pace: &mut Pace) -> Result<Stage, MergeError> {
         let Window { picks, arena, reads, next_read, .. } = &mut self.window;
         let Some(first) = reads.get(*next_read) else { return Ok(Stage::Writing) };
@@ -449,7 +452,7 @@ impl Merge {
             let Planned { ledger, entry, location: Location { len, .. }, .. } = pick.planned;
             let body = &arena[pick.at..pick.at + len as usize];
             let offset =
-                u32::try_from(output.end + commit.len() as u64).expect("a batch is limited to what offsets can name");
+                u32::try_from(output.end + commit.len() as u64).expect("the batch size limit keeps offsets within 32 bits");
             commit.push_copy(ledger, body, pick.body_crc, pick.recovery);
             output.trail.note(ledger, sequence);
             let lac = EntryHeader::decode(body).map_or(EntryId::NONE, |header| header.last_add_confirmed);
@@ -467,7 +470,7 @@ impl Merge {
         Ok(Stage::Writing)
     }
 
-    /// Writes index and headers, and makes all of it durable.
+    /// Writes the index, the headers and the footer, and fsyncs the file.
     fn end(&mut self) -> io::Result<()> {
         let output = &mut self.output;
         if output.sequence == 0 {
@@ -502,7 +505,7 @@ impl Merge {
         output.file()?.sync(SYNC_SORTED_CONTENT)
     }
 
-    /// Reads a piece back: what replaces acknowledged entries is not taken on trust.
+    /// Reads one chunk back and verifies it, because the output replaces acknowledged entries.
     fn check(&mut self, piece: usize) -> io::Result<Stage> {
         let output = &self.output;
         let Some((offset, len, crc)) = output.pieces.get(piece).copied() else {
@@ -514,7 +517,7 @@ impl Merge {
         let mut block = Block::to_fill(len, &self.pool);
         let read = output.file()?.read_at(block.as_mut(), offset)?;
         if read != len || crc32c::crc32c(block.as_ref()) != crc {
-            let message = format!("what was written at offset {offset} reads back otherwise");
+            let message = format!("checksum mismatch when reading back the data written at offset {offset}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         Ok(Stage::Checking(piece + 1))
@@ -525,7 +528,7 @@ impl Merge {
         let (disk, folder) = self.shared.tier(Tier::Sorted);
         let segment = match self.output.finished.take() {
             None => {
-                // Removed or not, it is of no meaning.
+                // The file holds nothing, so a failure to remove it is harmless.
                 let _ = disk.remove(&self.unfinished);
                 None
             }
@@ -538,7 +541,8 @@ impl Merge {
                 }
                 let mut segment = Segment::sorted(self.stamp, &header, self.output.end, self.output.sequence);
                 segment.set_index(Index::Sealed(runs));
-                // Until readers have moved over nothing in it counts as alive.
+                // Until reads have switched to the new segment, nothing in it counts as live. This role keeps it from
+                // being freed.
                 segment.role = Role::Source;
                 Some(segment)
             }

@@ -1,20 +1,22 @@
+//! The rate limiter of compaction.
+
 use std::time::Duration;
 
 use super::CompactionRate;
 
-/// Spreads the moving of records over time. Half of what a record costs is due when it is read, half when it is written, so that neither
-/// comes in one burst.
+/// Limits the rate at which compaction moves records. Half of a record's cost is charged when it is read and half when
+/// it is written, so that neither reads nor writes come in one burst.
 #[derive(Debug)]
 pub(super) struct Pace {
     rate: CompactionRate,
     is_lifted: bool,
-    /// Nothing more before this moment.
+    /// No further step runs before this time.
     free_at: Duration,
-    /// What is not yet in `free_at`.
+    /// Delay that has been charged but not yet added to `free_at`.
     owed: Duration,
 }
 
-/// The longest wait for one step: a large one is not worth a stop of minutes before the next.
+/// The longest delay charged for one step, so that a large step does not pause compaction for minutes.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
 impl Pace {
@@ -22,12 +24,12 @@ impl Pace {
         Pace { rate, is_lifted: false, free_at: Duration::ZERO, owed: Duration::ZERO }
     }
 
-    /// Whether this merge may go as fast as it can.
+    /// Sets whether the current merge is exempt from the rate limit.
     pub(super) fn lift(&mut self, is_lifted: bool) {
         self.is_lifted = is_lifted;
     }
 
-    /// Records were read, or written.
+    /// Charges for records that were read or written.
     pub(super) fn charge(&mut self, entries: u64, bytes: u64) {
         let (n, rate) = match self.rate {
             _ if self.is_lifted => return,

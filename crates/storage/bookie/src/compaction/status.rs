@@ -1,4 +1,4 @@
-//! What operators ask compaction for, what they are told, and how log and compaction wake each other.
+//! Compaction's status, operators' requests to it, and the wake-ups between the log thread and the compaction thread.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,36 +16,36 @@ pub enum CompactionKind {
     Major,
 }
 
-/// What compaction has done since the bookie was opened, and what it does now.
+/// What compaction has done since the bookie was opened, and what it is doing now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactionStatus {
     pub minor: RunStatus,
     pub major: RunStatus,
-    /// Length of the files that merges freed, less those that they wrote.
+    /// The size of the files that merges freed, minus the size of those they wrote.
     pub reclaimed_by_compaction_bytes: u64,
-    /// Length of the files of segments that died by themselves.
+    /// The size of the segments that were freed without a merge, because all their ledgers were deleted.
     pub reclaimed_by_deletion_bytes: u64,
     pub merges: u64,
-    /// Moved by merges.
+    /// The number of entries moved by merges.
     pub entries: u64,
-    /// Written by merges, index and padding included.
+    /// Bytes written by merges, index and padding included.
     pub written_bytes: u64,
-    /// Segments that cannot be read as a whole and are left alone; each is reported in the log when it is found.
+    /// Segments that cannot be read completely and are excluded from compaction. Each is logged when it is found.
     pub quarantined_segments: u64,
-    /// Merges that were given up.
+    /// The number of merges that failed.
     pub failures: u64,
 }
 
-/// One of the periodic compactions.
+/// The status of minor or major compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RunStatus {
     pub running: bool,
-    /// It was asked for and has not ended.
+    /// Whether a run was requested and has not ended yet.
     pub forced: bool,
     pub suspended: bool,
-    /// That have ended.
+    /// The number of runs that have ended.
     pub runs: u64,
-    /// Of the end of the last one, milliseconds since 1970.
+    /// When the last run ended, in milliseconds since the Unix epoch.
     pub last_end_unix_ms: Option<u64>,
 }
 
@@ -57,7 +57,8 @@ impl CompactionStatus {
         }
     }
 
-    /// Of two folders together: one that runs, is forced or suspended in either is so, and the last end is the later one.
+    /// Adds the status of another directory. A compaction counts as running, forced or suspended if it is so in either
+    /// directory, and the later end time wins.
     pub(crate) fn add(&mut self, other: &CompactionStatus) {
         let CompactionStatus {
             minor,
@@ -95,7 +96,7 @@ impl CompactionStatus {
     }
 }
 
-/// What log, compaction and operators have to tell each other.
+/// The state through which the log, the compactor and operators communicate.
 #[derive(Default)]
 pub(crate) struct Control {
     is_attached: AtomicBool,
@@ -109,7 +110,7 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    /// Somebody steps the compactor.
+    /// Records that a compactor exists and is being stepped.
     pub(super) fn attach(&self) {
         self.is_attached.store(true, Ordering::Release);
     }
@@ -118,7 +119,7 @@ impl Control {
         self.is_attached.load(Ordering::Acquire)
     }
 
-    /// Whether the sorted tier's folder is durable.
+    /// Whether the sorted tier's directory is known to be durable.
     pub(super) fn has_folder(&self) -> bool {
         self.has_folder.load(Ordering::Acquire)
     }
@@ -127,7 +128,7 @@ impl Control {
         self.has_folder.store(true, Ordering::Release);
     }
 
-    /// The log is to free what can be freed.
+    /// Asks the log to free all segments that can be freed.
     pub(crate) fn order_collection(&self) {
         self.collect.store(true, Ordering::Release);
         if let Some(wake) = self.wake_log.get() {
@@ -139,19 +140,20 @@ impl Control {
         self.collect.load(Ordering::Acquire) && self.collect.swap(false, Ordering::AcqRel)
     }
 
-    /// Called when the log is asked for something by compaction; once.
+    /// Sets the callback that wakes the log thread when compaction has a request for it. Only the first call has an
+    /// effect.
     pub(crate) fn wake_log_with(&self, wake: impl Fn() + Send + Sync + 'static) {
-        // A second one would belong to another log thread, and there is one.
+        // A second callback would belong to a second log thread, and there is only one.
         let _ = self.wake_log.set(Box::new(wake));
     }
 
-    /// There may be something to do for compaction.
+    /// Wakes the compactor, because it may have work.
     pub(crate) fn raise(&self) {
         *self.raised.lock() = true;
         self.on_raise.notify_all();
     }
 
-    /// Waits until there may be something to do.
+    /// Blocks until the compactor is woken or the timeout passes.
     pub(crate) fn wait(&self, timeout: Duration) {
         let mut raised = self.raised.lock();
         if !*raised {
@@ -186,7 +188,7 @@ impl Control {
         self.raise();
     }
 
-    /// A minor compaction is worth its while now, whenever the next one is due.
+    /// Requests a minor compaction now, ahead of its schedule, because it would reclaim enough space.
     pub(crate) fn hurry(&self) {
         self.is_hurried.store(true, Ordering::Release);
         self.raise();
@@ -202,7 +204,8 @@ impl Control {
     }
 }
 
-/// Files of segments that were freed and are still to be removed. Until that is durable they count as holders of their ledgers' records.
+/// Files of freed segments that are still to be removed. Until the removal is durable, they count as holders of their
+/// ledgers' records.
 #[derive(Default)]
 pub(crate) struct Garbage(Mutex<Vec<GarbageFile>>);
 

@@ -1,5 +1,5 @@
-//! Readers move from the sources of a merge to the sorted segment, some ledgers at a time, so that nobody waits for the lock long. In between
-//! a ledger is found in one of the two, and both say the same.
+//! Switches reads from the sources of a merge to the new sorted segment, a few ledgers at a time so that the lock is
+//! held only briefly. During the switch each ledger is served from one of the two, and both hold the same entries.
 
 use std::sync::Arc;
 
@@ -20,9 +20,10 @@ pub(super) struct Switch {
 }
 
 enum Stage {
-    /// The new segment's records are counted, so that no deletion mark is forgotten that they need.
+    /// The new segment is being counted as a holder of these ledgers, so that no tombstone that its records need is
+    /// dropped.
     Holding(Vec<LedgerId>),
-    /// Ledgers from this one on still have to move.
+    /// The ledgers from this index on have not been switched yet.
     Moving(usize),
 }
 
@@ -34,12 +35,12 @@ impl Switch {
         Switch { merged, id, new_bytes, stage: Stage::Holding(held) }
     }
 
-    /// Whether it is done.
+    /// Does the next step and returns whether the switch is complete.
     pub(super) fn step(&mut self, shared: &Arc<Shared>) -> bool {
         let mut state = shared.state.write();
         match &mut self.stage {
             Stage::Holding(held) => {
-                // The sources mention them, too, and cannot be freed.
+                // These ledgers cannot be forgotten meanwhile: the sources hold their records too and cannot be freed.
                 for ledger in held.drain(held.len().saturating_sub(LEDGERS_PER_STEP)..) {
                     if let Some(ledger) = state.ledgers.get_mut(&ledger) {
                         ledger.holders += 1;
@@ -66,7 +67,7 @@ impl Switch {
                 let mut old_bytes = 0;
                 for source in &self.merged.sources {
                     let Some(source) = state.segments.get_mut(source) else { continue };
-                    assert_eq!(source.live_bytes, 0, "all that lived in it has moved");
+                    assert_eq!(source.live_bytes, 0, "all live entries of the source have moved");
                     source.role = Role::Superseded;
                     old_bytes += source.file_bytes;
                 }

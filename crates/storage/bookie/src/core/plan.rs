@@ -1,4 +1,4 @@
-//! What one commit holds: the decisions about its requests, and their answers once it is known what became of it.
+//! Plans one commit: decides each request, and completes the requests once the commit's outcome is known.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::{BookieCore, Done, Mode, Priority, Request, WriteError};
 use crate::format::{MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, STATE_LEN, SegmentId, StateRecord, encode_ids};
 use crate::state::{Ledger, LogState};
 
-/// What is left to do for a request once the commit's outcome is known, in the order of the requests.
+/// What remains to be done for a request once the commit's outcome is known. Steps are in the order of the requests.
 pub(super) enum Step {
     Added { op: AddOp, sink: Arc<dyn AddSink>, at: usize },
     Refused { done: AddDone, sink: Arc<dyn AddSink> },
@@ -20,37 +20,38 @@ pub(super) enum Step {
 }
 
 pub(super) enum Record {
-    /// The index of its [`Step::Added`].
+    /// An entry, identified by the index of its [`Step::Added`].
     Entry(usize),
     State(StateRecord),
     Freed(SegmentId),
-    /// These sorted segments are alive.
+    /// Records that these sorted segments exist.
     Sorted(Vec<SegmentId>),
 }
 
-/// Room is made at once for so many requests of a commit.
+/// Capacity is reserved up front for at most this many requests of a commit.
 const EXPECTED_STEPS: usize = 1024;
 
-/// A commit takes no further request when its deletions have gone through so many segments: everybody waits for that.
+/// A commit takes no further request once its deletions have visited this many segments, because all other requests
+/// wait for that work.
 const DELETED_ROWS: usize = 20_000;
 
-/// One commit in the making.
+/// A commit that is being planned.
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) records: Vec<Record>,
-    /// Of the records, heads included.
+    /// The size of the records, heads included.
     pub(super) bytes: usize,
     pub(super) state_bytes: u64,
     pub(super) entries: u64,
     /// Ledgers with a state record among the records.
     pub(super) saving: FxHashSet<LedgerId>,
     pub(super) steps: Vec<Step>,
-    /// Of each ledger that it deletes, the segments with entries.
+    /// The number of segments with entries, summed over the ledgers that this commit deletes.
     deleted_rows: usize,
 }
 
 impl Plan {
-    /// Commits of other content have, but for chance, another mark.
+    /// Returns the commit's mark, a one-byte hash that usually differs between commits with different content.
     pub(super) fn mark(&self) -> u8 {
         let mark = self.records.iter().fold(0u32, |mark, record| {
             let body = match record {
@@ -93,12 +94,12 @@ impl Plan {
 }
 
 impl BookieCore {
-    /// Decides about requests from the front of the queue, as many as fit into one commit.
+    /// Takes as many requests from the front of the queue as fit into one commit, and decides each.
     pub(super) fn plan(&mut self, requests: &mut VecDeque<Request>) -> Plan {
         let mut plan = Plan::default();
         let Some(first) = requests.front() else { return plan };
         let for_entries = requests.iter().any(|request| matches!(request, Request::Add { .. }));
-        // What is too large for any segment is refused, and needs no room.
+        // An entry that is too large for any segment is refused and needs no space.
         let largest = self.shared.config.max_entry_bytes() + 2 * RECORD_HEAD_LEN + STATE_LEN + MAX_LAC_BLOB_LEN;
         let least = Some(first.record_bytes()).filter(|bytes| *bytes <= largest).unwrap_or_default();
         let all: usize = requests.iter().map(Request::record_bytes).sum();
@@ -135,7 +136,7 @@ impl BookieCore {
                     let is_sound = (16..=MAX_LAC_BLOB_LEN).contains(&blob.len());
                     let result = if is_sound {
                         let change = |ledger: &mut Ledger| {
-                            // A copy: a slice would keep the whole buffer that it came in.
+                            // Copy the blob: a slice would keep the whole receive buffer alive.
                             ledger.explicit_lac.replace(Box::new(Bytes::copy_from_slice(&blob))).as_deref()
                                 != Some(&blob)
                         };
@@ -149,7 +150,7 @@ impl BookieCore {
                     let result = self.decide_delete(&mut state, ledger, &mut plan);
                     plan.steps.push(call(ledger, result, done));
                 }
-                // Every commit is synced, so there is nothing to do but to wait for its turn.
+                // Every commit is fsynced, so a force only has to wait for the commit that it is part of.
                 Request::Force { ledger, done } => plan.steps.push(call(ledger, Ok(()), done)),
             }
         }
@@ -169,7 +170,7 @@ impl BookieCore {
             return Err(bad_request(id, "negative ledger or entry id"));
         }
         if (header.ledger, header.entry) != (id, op.entry) {
-            return Err(bad_request(id, "the entry's header names another entry"));
+            return Err(bad_request(id, "the entry's header has a different ledger or entry id than the request"));
         }
         let max = self.shared.config.max_entry_bytes();
         if op.bytes.len() > max {
@@ -179,14 +180,14 @@ impl BookieCore {
         match state.ledgers.get_mut(&id) {
             Some(ledger) if ledger.deleted => Err(BookieError::NoLedger { ledger: id }),
             Some(Ledger { key: None, .. }) => {
-                let detail = "the record with its master key is lost".into();
+                let detail = "the record with the ledger's master key is lost".into();
                 Err(BookieError::UnknownLedgerState { ledger: id, detail })
             }
             Some(ledger) if ledger.key != Some(op.key) => Err(BookieError::Unauthorized { ledger: id }),
             Some(ledger) if ledger.fenced && !op.recovery => Err(BookieError::Fenced { ledger: id }),
             _ if refused.is_some() => refused.map_or(Ok(()), Err),
             Some(ledger) => {
-                // Only after a failed commit, or when the ledger began in this very one.
+                // The state is unsaved only after a failed commit, or if the ledger was created in this commit.
                 if ledger.saved_in.is_none() && !plan.saving.contains(&id) {
                     plan.states(ledger.record(id));
                 }
@@ -219,7 +220,7 @@ impl BookieCore {
         if ledger.deleted {
             return Err(BookieError::NoLedger { ledger: id });
         }
-        // A ledger whose key record is lost takes the first key that comes: its recovery must be possible.
+        // A ledger whose master key record is lost adopts the first key presented, so that it can still be recovered.
         if *ledger.key.get_or_insert(key) != key {
             return Err(BookieError::Unauthorized { ledger: id });
         }
@@ -250,7 +251,7 @@ impl BookieCore {
         Ok(())
     }
 
-    /// Why entries are refused now, if they are.
+    /// Returns the error with which entries are currently refused, if they are.
     fn refuses(&self, ledger: LedgerId, priority: Priority) -> Option<BookieError> {
         let reason = match &self.mode {
             Mode::Writable => self.shared.gate.refuses(priority)?,
@@ -276,7 +277,7 @@ fn call(ledger: LedgerId, result: Result<(), BookieError>, done: Done) -> Step {
     }
 }
 
-/// Answers the requests of one commit: one call per sink, each sink's adds in their order, then the others.
+/// Completes the requests of one commit: first the adds, in order and with one call per sink, then the other requests.
 pub(super) fn answer(steps: Vec<Step>, commit: Option<&Bytes>, error: Option<&WriteError>) {
     let mut sinks: Vec<(Arc<dyn AddSink>, Vec<AddDone>)> = Vec::new();
     let mut calls = Vec::new();
@@ -305,7 +306,7 @@ pub(super) fn answer(steps: Vec<Step>, commit: Option<&Bytes>, error: Option<&Wr
         match sinks.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &sink)) {
             Some((_, batch)) => batch.push(done),
             None => {
-                // Mostly there is one sink.
+                // Usually there is only one sink.
                 let mut batch = Vec::with_capacity(if sinks.is_empty() { steps.len() + 1 } else { 1 });
                 batch.push(done);
                 sinks.push((sink, batch));

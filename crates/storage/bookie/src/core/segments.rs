@@ -1,4 +1,5 @@
-//! The segments of the log: opened, sealed, freed and recycled; what happens when there is no room for another.
+//! The life cycle of log segments: opening, sealing, freeing and recycling them, and what happens when there is no disk
+//! space for another.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,19 +23,20 @@ use crate::index::{self, index_bound, state_bound};
 use crate::state::{Index, LogState, Role, Segment, Tier, file_name};
 use crate::stats::Counters;
 
-/// How far ahead of the commits blocks are written with zeros, and in which steps: small ones, because a commit that arrives
-/// meanwhile waits.
+/// How far ahead of the commits blocks are prefilled with zeros, and the size of one step. Steps are small because a
+/// commit that arrives during a step must wait.
 const WRITE_AHEAD_BYTES: u64 = 4 << 20;
 const WRITE_AHEAD_STEP_BYTES: u64 = 256 << 10;
-/// Less than this is not worth a new segment, or a compaction, out of turn.
+/// Reclaiming less than this does not justify sealing a segment or compacting ahead of schedule.
 const WORTH_BYTES: u64 = 3 << 20;
-/// One round frees segments with so many [rows](Segment::rows), which takes some milliseconds. With interleaved ledgers thousands die at once.
+/// One collection frees segments totalling about this many [rows](Segment::rows), which takes a few milliseconds. With
+/// interleaved ledgers, thousands of segments can become dead at once.
 const FREED_ROWS: usize = 50_000;
-/// What freeing a segment costs by itself, in rows.
+/// The fixed cost of freeing one segment, expressed in rows.
 const ROWS_PER_FILE: usize = 500;
 
 impl BookieCore {
-    /// Whether a further request fits into the segment behind what is planned.
+    /// Whether `bytes` more of records fit into the active segment after the planned ones.
     pub(super) fn fits(&self, state: &LogState, plan: &Plan, bytes: usize) -> bool {
         let Some(writer) = &self.writer else { return false };
         let ledgers = match state.segments.get(&writer.stamp.generation).map(|segment| &segment.index) {
@@ -48,8 +50,8 @@ impl BookieCore {
         writer.end + commit + index + BLOCK as u64 <= writer.file_bytes
     }
 
-    /// Sees to it that there is a segment with room for so many bytes of records, and space for the entries that are to come,
-    /// or sets the mode that says why not.
+    /// Ensures that there is an active segment with space for `bytes` of records, and disk space for `for_entries`
+    /// bytes of entries. Otherwise sets the mode that explains why not.
     pub(super) fn make_room(&mut self, bytes: usize, for_entries: Option<usize>) {
         if matches!(self.mode, Mode::Failed(_)) {
             return;
@@ -64,8 +66,8 @@ impl BookieCore {
             match self.open_segment(for_entries.is_some()) {
                 Ok(()) => {}
                 Err(error) if is_full(&error) => {
-                    // Deletions and fences are worth a segment out of the reserve; entries are, too, until the reserve is
-                    // reached: that is looked at below.
+                    // Deletions and fences justify opening a segment out of the reserve. Entries may use it too until
+                    // the reserve is reached, which is checked below.
                     if let Err(error) = self.open_segment(false) {
                         self.set_mode(Mode::Failed(format!("cannot open a segment: {error}").into()));
                     }
@@ -81,7 +83,7 @@ impl BookieCore {
         }
     }
 
-    /// Whether the disk has room for so many bytes in the segment that takes commits.
+    /// Whether the disk has space for `bytes` more in the active segment.
     pub(super) fn has_space(&mut self, bytes: u64) -> bool {
         let reserve = self.shared.config.reserve_bytes;
         let Some(writer) = &mut self.writer else { return false };
@@ -101,7 +103,7 @@ impl BookieCore {
             return;
         }
         match &mode {
-            Mode::Writable => tracing::info!("bookie takes entries again"),
+            Mode::Writable => tracing::info!("bookie accepts entries again"),
             Mode::Full => tracing::warn!("disk is full: bookie refuses entries until there is space again"),
             Mode::Failed(reason) => tracing::error!(%reason, "bookie is read-only"),
         }
@@ -115,7 +117,7 @@ impl BookieCore {
     }
 
     pub(super) fn try_again(&mut self) {
-        // Also those that an earlier process has kept, which cannot be used without space.
+        // This also removes pooled files left by an earlier process, which cannot be used without free space.
         self.keep_at_most(0);
         if self.writer.is_none() {
             match self.open_segment(true) {
@@ -124,7 +126,8 @@ impl BookieCore {
                 Err(error) => return self.set_mode(Mode::Failed(format!("cannot open a segment: {error}").into())),
             }
         }
-        // More than is needed: with room for one entry only, adds would be let in and refused every second.
+        // Require more than is needed: with space for only one entry, adds would alternate between accepted and refused
+        // every second.
         let wanted = (self.shared.config.commit_bytes as u64).max(self.shared.config.reserve_bytes / 8);
         let mut has_space = self.has_space(wanted);
         if !has_space && self.free.iter().any(|free| free.is_written) {
@@ -137,7 +140,8 @@ impl BookieCore {
         }
     }
 
-    /// Ends the segment that takes commits: its index goes into the file. That needs no sync, because the commits say the same.
+    /// Seals the active segment by writing its index into the file. This needs no fsync, because the index can be
+    /// rebuilt from the commits.
     pub(crate) fn seal(&mut self) {
         let Some(writer) = self.writer.take() else { return };
         self.may_collect = true;
@@ -151,18 +155,21 @@ impl BookieCore {
             let state = shared.state.read();
             let Some(segment) = state.segments.get(&id) else { return };
             let Index::Open(runs) = &segment.index else { return };
-            // Only where commits lie tells which ledgers ended before the damage: such a segment is read as a whole at every start.
+            // A corrupt segment gets no index and is scanned at every start, because only the positions of its commits
+            // show which ledgers ended before the corruption.
             if !segment.damaged.is_empty() {
                 return;
             }
             let mut states: Vec<StateRecord> = Vec::with_capacity(segment.states.len());
             let newest = |ledger: &LedgerId| Some((*ledger, state.ledgers.get(ledger)?));
             for (ledger, found) in segment.states.iter().filter_map(newest) {
-                // Its commit failed: an index that knows more than the commits would be believed until it is lost.
+                // The commit of this state failed. An index with more information than the commits would be trusted,
+                // and the information would vanish if the index were lost.
                 if found.saved_in.is_none() {
                     return;
                 }
-                // A state that a newer segment holds is left out there, not here: this one is replayed before.
+                // The newest state is included even if a newer segment holds it too; this segment is replayed before
+                // that one.
                 states.extend(found.record(ledger));
             }
             let (bytes, footer, summary) =
@@ -184,15 +191,15 @@ impl BookieCore {
                 Counters::add(&shared.counters.written_bytes, written as u64);
                 let sealed = Index::Sealed(summary.runs);
                 let open = shared.state.write().segments.get_mut(&id).map(|segment| segment.set_index(sealed));
-                // Readers do not wait for that: it has a table for each ledger.
+                // The old index has a table per ledger, so drop it outside the lock that readers wait for.
                 drop(open);
             }
-            // It stays in memory, and the next start scans the segment.
-            Err(error) => tracing::warn!(segment = %id, %error, "cannot write a segment's index"),
+            // The index stays in memory, and the next start scans the segment.
+            Err(error) => tracing::warn!(segment = %id, %error, "cannot write a segment's index; the segment will be scanned at the next start"),
         }
     }
 
-    /// Makes a file the segment that takes commits.
+    /// Creates or recycles a file and makes it the active segment.
     pub(super) fn open_segment(&mut self, for_entries: bool) -> io::Result<()> {
         let now = |core: &BookieCore| core.clock.as_ref().map(|clock| clock());
         let began = now(self);
@@ -210,7 +217,8 @@ impl BookieCore {
         let (free, file) = match self.take_free() {
             Some(mut free) => {
                 if let Some(mentioned) = free.was.take() {
-                    // Were the file to come back as the segment it was, its ledgers' last words must not have been overwritten.
+                    // A crash could bring the file back under its old segment name, so make the rename durable before
+                    // overwriting its ledgers' last records.
                     self.sync_folder(SYNC_FREED_NAME)?;
                     self.names_are_durable();
                     self.shared.state.write().segment_is_gone(&mentioned);
@@ -237,7 +245,7 @@ impl BookieCore {
         }
         let alive = self.shared.state.read().alive();
         if !Header::lists(&alive) {
-            // The first commit lists them.
+            // The header cannot list all sorted segments, so the first commit does.
             self.shared.state.write().unannounced.extend(&alive.sorted);
             self.may_collect = true;
         }
@@ -265,7 +273,8 @@ impl BookieCore {
         let segment = Segment::new(stamp, segment_bytes, end, self.next_sequence - 1);
         self.shared.state.write().segments.insert(id, segment);
         self.previous = Some(id);
-        // Else it is one of those that only the settling itself needs.
+        // A segment that is not opened for entries may be needed only for the idle cleanup itself, and does not turn
+        // pooling back on.
         self.keeps_free |= for_entries;
         self.writer = Some(Writer {
             stamp,
@@ -297,7 +306,7 @@ impl BookieCore {
         Ok(())
     }
 
-    /// The folder was synced: what was freed before will not come back.
+    /// Called after an fsync of the directory: segments freed before it cannot reappear.
     fn names_are_durable(&mut self) {
         for mentioned in self.free.iter_mut().filter_map(|free| free.was.take()) {
             self.shared.state.write().segment_is_gone(&mentioned);
@@ -309,7 +318,7 @@ impl BookieCore {
         folder.join(name)
     }
 
-    /// Frees the segments in which nothing lives any more, after what they alone know was written again.
+    /// Frees the segments without live entries, after rewriting the ledger states that only they hold.
     pub(super) fn collect(&mut self) {
         (self.may_collect, self.has_more_to_free) = (false, false);
         let (mut rows, mut is_cut_short) = (0, false);
@@ -320,12 +329,14 @@ impl BookieCore {
         let kept = self.shared.kept_for_copies.lock().clone();
         {
             let state = self.shared.state.read();
-            // Before, or together with, the freeing of what they replace: from then on their loss would be one.
+            // Record new sorted segments no later than the freeing of their sources. From then on, losing a sorted
+            // segment loses data.
             announced = state.unannounced.iter().copied().collect();
             if !announced.is_empty() {
                 plan.push_sorted(announced.clone());
             }
-            // Entries die with the mark in memory. Were they freed before the mark is durable, a crash would bring back what is left of them.
+            // Entries are dead as soon as the tombstone is in memory. If segments were freed before the tombstone is
+            // durable, a crash would bring the ledger back with only some of its entries.
             for (id, ledger) in state.unmarked.iter().filter_map(|id| Some((*id, state.ledgers.get(id)?))) {
                 plan.states(ledger.record(id));
             }
@@ -349,7 +360,7 @@ impl BookieCore {
                 plan.push_freed(id);
                 dead.push(id);
                 rows += ROWS_PER_FILE + segment.rows();
-                // The rest comes with the next round.
+                // The next collection frees the rest.
                 if rows > FREED_ROWS || plan.bytes > self.shared.config.segment_bytes as usize / 8 {
                     (self.may_collect, is_cut_short) = (true, true);
                     break;
@@ -366,7 +377,7 @@ impl BookieCore {
         }
         self.shared.state.write().unannounced.retain(|id| announced.binary_search(id).is_err());
         dead.iter().for_each(|id| self.free_segment(*id));
-        // What cannot be freed is not tried again at once.
+        // If a segment could not be freed, do not retry at once.
         let is_freed = |id| !self.shared.state.read().segments.contains_key(id);
         self.has_more_to_free = is_cut_short && dead.iter().all(is_freed);
         self.have_garbage_removed();
@@ -383,7 +394,7 @@ impl BookieCore {
     fn free_segment(&mut self, id: SegmentId) {
         let shared = self.shared.clone();
         let kept = shared.kept_for_copies.lock();
-        // A copy began since it was found dead; it is found again when that is done.
+        // A copy has pinned the segment since it was found dead. It is collected again when that copy is done.
         if kept.contains_key(&id) {
             return;
         }
@@ -391,7 +402,7 @@ impl BookieCore {
         let is_of_log = self.shared.state.read().segments.get(&id).is_some_and(|segment| segment.tier == Tier::Log);
         let to_pool = is_of_log && self.keeps_free && self.free.len() < self.pool_segments;
         if to_pool && let Err(error) = self.shared.disk.rename(&self.path(&file_name(id)), &self.path(&name)) {
-            tracing::warn!(segment = %id, %error, "cannot free a dead segment");
+            tracing::warn!(segment = %id, %error, "cannot rename a dead segment for reuse");
             return;
         }
         let gone = self.shared.state.write().segments.remove(&id);
@@ -400,7 +411,8 @@ impl BookieCore {
         if gone.role != Role::Superseded {
             Counters::add(&self.shared.counters.reclaimed_by_deletion_bytes, gone.file_bytes);
         }
-        // A freed file still counts until the folder is synced: until then it may come back as the segment it was.
+        // A freed file counts as a holder until the directory is fsynced, because until then a crash could bring the
+        // segment back.
         let mentioned = gone.mentioned();
         if to_pool {
             let is_written = matches!(gone.index, Index::Sealed(_));
@@ -412,14 +424,14 @@ impl BookieCore {
         tracing::debug!(segment = %id, pooled = to_pool, "segment freed");
     }
 
-    /// So many bytes are likely to come soon. Dead segments are kept for them, up to a tenth of what is free on the disk: their blocks
-    /// need no zeros written ahead, and no work of the file system.
+    /// Announces that about `bytes` will be written soon. Dead segments are kept for reuse for that amount, up to a
+    /// tenth of the free disk space, because their blocks need neither prefilling nor allocation by the file system.
     pub fn expect(&mut self, bytes: u64) {
         let affordable = self.shared.disk.available_bytes().unwrap_or(0) / 10;
         self.keep_at_most(bytes.min(affordable));
     }
 
-    /// Of dead segments, or as many as are configured if that is more.
+    /// Limits the pool of dead segments to `bytes`, or to the configured number of segments if that is more.
     fn keep_at_most(&mut self, bytes: u64) {
         let BookieConfig { segment_bytes, pool_segments, .. } = self.shared.config;
         self.pool_segments = pool_segments.max((bytes / segment_bytes) as usize);
@@ -436,7 +448,8 @@ impl BookieCore {
         self.have_garbage_removed();
     }
 
-    /// Gives back to the disk what is dead, and what is only kept to be faster under load. For when there is little to do for a while.
+    /// Releases dead disk space, and resources that are kept only for speed under load. Call this when the log has been
+    /// nearly idle for a while.
     pub fn settle(&mut self) {
         if self.is_read_only() {
             return;
@@ -445,7 +458,8 @@ impl BookieCore {
             self.seal();
             self.collect();
             if self.writer.is_none() {
-                // The newest segment names the others, so that a missing one is noticed: not when the newest is sealed.
+                // Open a new segment: a missing segment is detected from the list in the newest one, and that check is
+                // skipped if the newest is sealed.
                 self.make_room(0, None);
             }
         }
@@ -457,7 +471,7 @@ impl BookieCore {
             ledgers.shrink_to(2 * ledgers.len());
         }
         let reclaimable = reclaimable_bytes(&self.shared.state.read(), &self.shared.config.compaction);
-        // Not again for what it could not win then.
+        // Do not request compaction again for space that it could not reclaim last time.
         self.hurried_for_bytes = self.hurried_for_bytes.min(reclaimable);
         if reclaimable >= self.hurried_for_bytes + WORTH_BYTES {
             self.hurried_for_bytes = reclaimable;
@@ -465,7 +479,7 @@ impl BookieCore {
         }
     }
 
-    /// Whether the segment that takes commits holds much, and little of it lives.
+    /// Whether the active segment holds much data of which little is live.
     fn is_mostly_dead(&self) -> bool {
         let state = self.shared.state.read();
         let current = self.writer.as_ref().map(|writer| writer.stamp.generation);
@@ -481,8 +495,9 @@ impl BookieCore {
         live_bytes < segment.end / 5 && segment.end - live_bytes >= WORTH_BYTES
     }
 
-    /// Writes some blocks behind the last commit with zeros, so that the commits to come meet written ones: syncing those costs half,
-    /// and does not wait for what other files have in the file system's journal.
+    /// Prefills some blocks after the last commit with zeros, so that future commits overwrite allocated blocks. An
+    /// fsync of allocated blocks costs half as much and does not wait for other files' changes in the file system's
+    /// journal.
     pub(super) fn write_ahead(&mut self) {
         if !self.wants_write_ahead() {
             return;
@@ -500,16 +515,16 @@ impl BookieCore {
                 writer.is_writing_ahead = writer.written_to - writer.end < WRITE_AHEAD_BYTES;
                 Counters::add(&self.shared.counters.written_bytes, step);
             }
-            // It only serves speed, so this segment goes on without.
+            // Prefilling is only an optimization, so this segment continues without it.
             Some(Err(error)) => {
-                tracing::warn!(%error, "cannot write blocks ahead of the log");
+                tracing::warn!(%error, "cannot prefill the active log segment with zeros; continuing without prefilling");
                 writer.written_to = writer.file_bytes;
             }
             None => writer.written_to = writer.file_bytes,
         }
     }
 
-    /// Whether [`BookieCore::tick`] would write ahead: worth its writes only while the log has time.
+    /// Whether [`BookieStateMachine::tick`] would prefill blocks. The extra writes pay off only while the load is low.
     pub fn wants_write_ahead(&self) -> bool {
         let wanted = |writer: &Writer| {
             let ahead = writer.written_to.saturating_sub(writer.end);
@@ -520,13 +535,13 @@ impl BookieCore {
     }
 }
 
-/// What becomes of a ledger's state record when the segment that holds it is freed.
+/// What happens to a ledger's state record when the segment that holds it is freed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fate {
-    /// A newer one is durable in another segment.
+    /// A newer state record is durable in another segment.
     Superseded,
     WriteAgain,
-    /// It marks the deletion of a ledger of which nothing is left.
+    /// The record is the tombstone of a ledger that has no other records left.
     Forgotten,
 }
 
@@ -549,7 +564,7 @@ mod tests {
             // newest here, deleted, held elsewhere
             ((true, false, false), Fate::WriteAgain),
             ((true, false, true), Fate::WriteAgain),
-            // Without the mark, what the other segment holds would come back to life.
+            // Without the tombstone, the records in the other segment would become live again.
             ((true, true, true), Fate::WriteAgain),
             ((true, true, false), Fate::Forgotten),
             ((false, false, false), Fate::Superseded),

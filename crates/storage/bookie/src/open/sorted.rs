@@ -1,4 +1,4 @@
-//! Finds out at start what the sorted tier holds.
+//! Recovers the sorted tier's state from its files at startup.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,20 +22,21 @@ pub(super) struct FoundSorted {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     pub(super) header: Result<SortedHeader, HeaderError>,
-    /// Whether the header was taken from its copy.
+    /// Whether the header was taken from its backup copy, because the first block is corrupt.
     is_copy: bool,
 }
 
-/// A sorted segment whose content is known and not yet in the state.
+/// A sorted segment that has been read but not yet applied to the state.
 pub(super) struct LoadedSorted {
     pub(super) segment: Segment,
-    /// What it replaces: their entries are dead, if they are still there.
+    /// The segments that this one replaces. If they still exist, their entries are dead.
     pub(super) supersedes: Vec<SegmentId>,
     summary: Option<Summary>,
     scanned: Option<Scanned>,
 }
 
-/// The files of the sorted tier, and the highest id among them, unfinished ones included. What a merge did not finish is removed.
+/// Returns the files of the sorted tier and the highest id among them, unfinished files included. Unfinished merge
+/// outputs are removed.
 pub(super) fn find_sorted(
     config: &BookieConfig,
     disk: &Arc<dyn Disk>,
@@ -47,11 +48,11 @@ pub(super) fn find_sorted(
         move |source: io::Error| OpenError::Io { tried, path, source }
     };
     let names = match disk.list(folder) {
-        // The first merge makes it.
+        // The directory is created by the first merge.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((Vec::new(), 0)),
         listed => listed.map_err(failed("list", folder))?,
     };
-    disk.sync_dir(folder, SYNC_FOUND_SORTED_NAMES).map_err(failed("sync", folder))?;
+    disk.sync_dir(folder, SYNC_FOUND_SORTED_NAMES).map_err(failed("fsync", folder))?;
 
     let mut found = Vec::new();
     let mut max_id = 0;
@@ -68,18 +69,18 @@ pub(super) fn find_sorted(
             (Ok(id), "unfinished") => {
                 max_id = max_id.max(id);
                 consent()?;
-                // Should it come back after a crash, it is removed then.
+                // No fsync is needed: if a crash brings the file back, the next start removes it.
                 if let Err(error) = disk.remove(&path) {
-                    tracing::warn!(file = %path.display(), %error, "cannot remove what a merge did not finish");
+                    tracing::warn!(file = %path.display(), %error, "cannot remove the output file of an interrupted compaction");
                 }
             }
-            _ => tracing::warn!(folder = %folder.display(), name, "file does not belong to the sorted tier, ignored"),
+            _ => tracing::warn!(folder = %folder.display(), name, "ignoring an unexpected file in the directory of sorted segments"),
         }
     }
     Ok((found, max_id))
 }
 
-/// A sorted segment's header, and whether it was taken from its copy.
+/// Returns a sorted segment's header, and whether it was taken from the backup copy.
 pub(crate) fn read_header(file: &Arc<dyn DiskFile>) -> io::Result<(Result<SortedHeader, HeaderError>, bool)> {
     let mut block = AlignedBuf::zeroed(BLOCK);
     let read = file.read_at(&mut block, 0)?;
@@ -95,7 +96,7 @@ pub(crate) fn read_header(file: &Arc<dyn DiskFile>) -> io::Result<(Result<Sorted
     })
 }
 
-/// Reads the index of each, or, if that is damaged, the commits.
+/// Reads the index of each sorted segment, or its commits if the index is corrupt.
 pub(super) fn load_sorted(
     core: &BookieCore,
     found: Vec<FoundSorted>,
@@ -122,7 +123,7 @@ fn load(core: &BookieCore, found: FoundSorted, recovered: &mut Recovered) -> Res
         let segment = Segment::sorted(stamp, &header, footer.end, footer.last_sequence);
         return Ok(LoadedSorted { segment, supersedes: header.sources, summary: Some(summary), scanned: None });
     }
-    // It was whole when it got its name, so everything that is not is damage.
+    // The file was complete when it got its final name, so anything incomplete is corruption rather than a torn write.
     let scanned = scan(&file, &stamp, Some(1), header.file_bytes).map_err(failed)?;
     recovered.scanned_segments += 1;
     let mut segment = Segment::sorted(stamp, &header, scanned.end, scanned.last_sequence);
@@ -137,12 +138,12 @@ fn load(core: &BookieCore, found: FoundSorted, recovered: &mut Recovered) -> Res
             range.suspects = Suspects::NOBODY;
         }
     }
-    // What it replaced is of use again, if it is still there.
+    // Supersede nothing: if the sources still exist, they are useful again.
     Ok(LoadedSorted { segment, supersedes: Vec::new(), summary: None, scanned: Some(scanned) })
 }
 
 impl LoadedSorted {
-    /// Puts it into the state; see [`apply`].
+    /// Applies the segment to the state; see [`apply`].
     pub(super) fn apply(mut self, core: &BookieCore, superseded: &BTreeSet<SegmentId>) {
         if superseded.contains(&self.segment.stamp.generation) {
             self.segment.role = Role::Superseded;

@@ -1,9 +1,10 @@
-//! Who runs the core: the log thread, or for one commit whoever borrows the log from it.
+//! Runs the state machine: normally on the log thread, or for one commit on a caller's thread that borrows the log.
 //!
-//! The thread lends the log only while it sleeps behind a commit, until it is time to mark the end. So the disk has answered a moment
-//! ago, and whatever else is due waits no longer than that.
+//! The log thread lends the log only while it sleeps after a commit, until it is time to write the end marker. The disk
+//! has therefore responded a moment ago, and other pending work is delayed no longer than that.
 //!
-//! Invariant: requests leave the queue only towards whoever has the log, so they are committed in the order in which they were posted.
+//! Invariant: only the thread that currently owns the log takes requests from the queue, so requests are committed in
+//! the order in which they were posted.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -17,27 +18,31 @@ use crate::histogram::Histogram;
 use crate::stats::Counters;
 use crate::{BookieCore, BookieReader, Chore, Request};
 
-/// How often a full or failing disk is tried again, and work that can wait while the log is busy.
+/// The interval for retrying a full or failing disk, and for work that was deferred while the log was busy.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the log has nothing to do before its end is marked: what keeps coming needs no mark, and would wait for it.
+/// How long the log must be idle before the end marker is written. Under steady load no marker is needed, and commits
+/// would have to wait for it.
 const MARK_AFTER: Duration = Duration::from_millis(25);
-/// Beyond these, a caller does better to prepare the next commit while the log thread writes this one.
+/// The limits of an inline commit. Beyond them, the caller is better off preparing the next commit while the log thread
+/// writes this one.
 const BORROWED_FOR_REQUESTS: usize = 32;
 const BORROWED_FOR_BYTES: usize = 64 << 10;
 
-/// Where the log is, seen from the queue.
+/// Which thread owns the log, as recorded in the queue.
 pub(super) enum Loan {
-    /// With its thread.
+    /// The log thread owns the log.
     None,
+    /// The log thread is asleep, and a caller may borrow the log.
     Offered(Box<Log>),
+    /// A caller has borrowed the log.
     Taken,
-    /// Taken, and its thread waits for it.
+    /// A caller has borrowed the log, and the log thread is waiting for it.
     Recalled,
-    /// Whoever had it has panicked.
+    /// The thread that owned the log has panicked.
     Lost,
 }
 
-/// The core, and what the clock says about it.
+/// The state machine, together with the timers and load estimates that schedule its deferred work.
 pub(super) struct Log {
     core: BookieCore,
     reader: BookieReader,
@@ -60,8 +65,8 @@ pub(super) fn run(core: BookieCore, queue: &Queue) {
         Counters::set(&reader.shared.counters.queue_bytes, waiting.bytes as u64);
         Counters::set(&reader.shared.counters.queue_requests, waiting.requests.len() as u64);
         if !waiting.requests.is_empty() {
-            // Whatever came while the last commit was on its way makes the next one, so commits grow with the load, and nobody waits
-            // when there is none.
+            // The requests that arrived during the last commit form the next one. Commits therefore grow with the load,
+            // and no request is delayed when the load is low.
             let batch = log.take(&mut waiting);
             drop(waiting);
             log.commit(batch, |core, requests| core.commit(requests));
@@ -89,7 +94,8 @@ pub(super) fn run(core: BookieCore, queue: &Queue) {
     }
 }
 
-/// Sleeps until there is something to do, or it may be time to mark the end. `None`: the log is lost.
+/// Offers the log to callers and sleeps until there is work or the end marker may be due. Returns `None` if a borrower
+/// panicked.
 fn lend(queue: &Queue, waiting: &mut MutexGuard<'_, Waiting>, log: Box<Log>) -> Option<Box<Log>> {
     let until = log.committed + MARK_AFTER;
     (waiting.loan, waiting.is_idle) = (Loan::Offered(log), true);
@@ -105,15 +111,15 @@ fn lend(queue: &Queue, waiting: &mut MutexGuard<'_, Waiting>, log: Box<Log>) -> 
     }
 }
 
-/// Commits the adds on this thread if the log can be borrowed for them; else they are posted.
+/// Commits the adds on this thread if the log can be borrowed for them, and posts them otherwise.
 pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>) {
     let mut waiting = queue.lock();
-    // Else the thread has been woken for other requests, which may be of any kind.
+    // If this is false, the log thread has been woken for other requests, which may be of any kind.
     let is_alone = waiting.is_idle && !waiting.has_work();
     let refused = waiting.push(adds);
     match std::mem::replace(&mut waiting.loan, Loan::Taken) {
         Loan::Offered(mut log) if is_alone && log.is_quick_with(&waiting) => {
-            // Who posts meanwhile wakes nobody: the thread could only wait for the log.
+            // Requests posted meanwhile must not wake the log thread, which could only wait for the log.
             waiting.is_idle = false;
             let (batch, reader) = (log.take(&mut waiting), log.reader.clone());
             MutexGuard::unlocked(&mut waiting, || {
@@ -164,14 +170,14 @@ impl Log {
         if self.chore == Chore::None && !self.lull.is_settled {
             self.chore = Chore::Later;
         }
-        // Clients that keep trying must not keep a full disk from being looked at again.
+        // Clients that keep retrying must not prevent a full disk from being checked again.
         if self.core.is_read_only() && now.duration_since(self.ticked) >= RETRY_INTERVAL {
             self.chore = self.core.tick();
             self.ticked = now;
         }
     }
 
-    /// Whether the adds that wait take one small write and one quick sync, as far as anybody can know.
+    /// Whether the queued adds are expected to need only one small write and one fast fsync.
     fn is_quick_with(&self, waiting: &Waiting) -> bool {
         self.reader.shared.config.lends_log
             && (1..=BORROWED_FOR_REQUESTS).contains(&waiting.requests.len())
@@ -180,7 +186,7 @@ impl Log {
             && self.core.takes_in_one_commit(&waiting.requests)
     }
 
-    /// At most a commit full.
+    /// Takes at most one commit's worth of requests.
     fn take(&self, waiting: &mut Waiting) -> Batch {
         self.reader.shared.commits.queue_requests.record(waiting.requests.len() as u64, 1);
         waiting.take(self.reader.shared.config.commit_bytes)
@@ -199,7 +205,7 @@ impl Log {
     }
 }
 
-/// Lets nobody wait for the log once whoever has it panicked.
+/// A guard that fails all queued and future requests if the thread that owns the log panics.
 struct AnswersAfterPanic<'a> {
     queue: &'a Queue,
     reader: &'a BookieReader,
@@ -210,21 +216,21 @@ impl Drop for AnswersAfterPanic<'_> {
         if !std::thread::panicking() {
             return;
         }
-        tracing::error!("the log thread panicked: the bookie takes no more requests");
+        tracing::error!("the log thread panicked: the bookie accepts no more requests until it is restarted");
         Counters::set(&self.reader.shared.counters.read_only, 1);
         self.queue.abandon();
-        self.reader.shared.gate.set_log(Some("its thread panicked".into()));
+        self.reader.shared.gate.set_log(Some("the log thread panicked".into()));
     }
 }
 
-/// Counts the time that passed since requests came.
+/// Records the time since each request arrived.
 fn record(arrivals: &[(Instant, u64)], now: Instant, histogram: &Histogram) {
     for (came, requests) in arrivals {
         histogram.record(micros(now.duration_since(*came)), *requests);
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
 fn now() -> Instant {
     Instant::now()
 }

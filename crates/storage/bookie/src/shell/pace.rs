@@ -1,23 +1,25 @@
-//! What follows from how much the log has had to do lately, and how long it took.
+//! Estimates of the log's recent load and commit latency, which schedule deferred work and inline commits.
 
 use std::time::{Duration, Instant};
 
-/// Below this many bytes a second the log has time for work that can wait. Above it, zeros written ahead would double what the
-/// disk has to take, for a sync that is faster by a third.
+/// Below this write rate the log has time for deferred work. Above it, prefilling would double the bytes written to
+/// disk, for an fsync that is only a third faster.
 const QUIET_BYTES_PER_SECOND: u64 = 32 << 20;
 
-/// After so long with so few bytes the log settles.
+/// The log counts as idle after a period of this length with fewer than [`IDLE_BYTES`] written.
 const LULL: Duration = Duration::from_secs(10);
 const LULL_BYTES: u64 = 1 << 20;
 
-/// With the original's settings a ledger is written for so long at least, and then dies at once: the segments of that time.
+/// The period that the load is forecast for. With Pulsar's default settings a ledger is written for at least this long
+/// and is then deleted all at once, which frees the segments of that period.
 const OUTLOOK: Duration = Duration::from_secs(600);
 
-/// A commit that takes longer is no time to keep a caller from his other work, and the wake-ups do not count beside it.
+/// The longest commit that counts as fast. A slower one would block a caller for too long, and the saved wake-ups would
+/// be negligible beside it.
 const QUICK: Duration = Duration::from_millis(1);
 const QUICK_IN_A_ROW: u32 = 8;
 
-/// How much the log has to do, by the second.
+/// The log's write rate, measured per second.
 pub(super) struct Pace {
     began: Instant,
     bytes: u64,
@@ -44,20 +46,20 @@ impl Pace {
     }
 }
 
-/// Whether there was little to do lately.
+/// Detects idle periods and forecasts the load.
 pub(super) struct Lull {
     began: Instant,
     bytes: u64,
-    /// Nothing came since the log settled.
+    /// Whether no request has arrived since the log was last reported idle.
     pub(super) is_settled: bool,
 }
 
-/// What is to come if it goes on like this.
+/// The expected load if the current rate continues.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outlook {
-    /// The log is to settle now.
+    /// The log is idle and should release its spare resources now.
     Little,
-    /// Within [`OUTLOOK`].
+    /// The bytes expected within [`FORECAST_PERIOD`].
     Bytes(u64),
 }
 
@@ -66,16 +68,16 @@ impl Lull {
         Lull { began: now, bytes: 0, is_settled: false }
     }
 
-    /// So many bytes came at this time.
+    /// Records that `bytes` arrived at `now`.
     pub(super) fn note(&mut self, bytes: u64, now: Instant) {
         self.bytes += bytes;
         if std::mem::take(&mut self.is_settled) {
-            // The quiet before counts for nothing, or this would be a lull already.
+            // Start a new period. If the idle time counted, the log would be reported idle again at once.
             self.began = now;
         }
     }
 
-    /// `None`: there is nothing new to say.
+    /// Returns a forecast at the end of each period, and `None` during a period or while the log stays idle.
     pub(super) fn look(&mut self, now: Instant) -> Option<Outlook> {
         let passed = now.duration_since(self.began);
         if self.is_settled || passed < LULL {
@@ -88,7 +90,7 @@ impl Lull {
     }
 }
 
-/// Whether the next commit is likely to be quick.
+/// Counts consecutive fast commits, to predict whether the next one will be fast.
 #[derive(Default)]
 pub(super) struct Quickness {
     in_a_row: u32,
@@ -110,7 +112,7 @@ mod tests {
 
     const MUCH: u64 = LULL_BYTES;
 
-    /// Bytes that come at these seconds; what is said at which second.
+    /// Given arrivals as (second, bytes), returns each forecast with the second at which it is made.
     fn outlooks(arrivals: &[(u64, u64)]) -> Vec<(u64, Outlook)> {
         #[expect(clippy::disallowed_methods, reason = "some time to count from")]
         let started = Instant::now();

@@ -11,13 +11,14 @@ use crate::{BookieConfig, Request};
 
 pub(super) struct Queue {
     waiting: Mutex<Waiting>,
-    /// Only the log thread waits for it.
+    /// Signalled when there is work. Only the log thread waits on it.
     pub(super) arrived: Condvar,
 }
 
+/// The queue's state, protected by its mutex.
 pub(super) struct Waiting {
     pub(super) requests: VecDeque<Request>,
-    /// When they came, with the number of those that came together.
+    /// The arrival times of the requests, each with the number of requests that arrived together.
     arrivals: VecDeque<(Instant, u64)>,
     pub(super) bytes: usize,
     max_requests: usize,
@@ -25,7 +26,7 @@ pub(super) struct Waiting {
     pub(super) is_closed: bool,
     /// Whether the log thread sleeps and must be woken.
     pub(super) is_idle: bool,
-    /// Whether the log is to tick although nothing was posted.
+    /// Whether the log should tick although no request was posted.
     pub(super) wants_tick: bool,
     pub(super) loan: Loan,
 }
@@ -34,7 +35,7 @@ pub(super) struct Waiting {
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) requests: VecDeque<Request>,
-    /// As [`Waiting::arrivals`].
+    /// Arrival times, as in [`QueueState::arrivals`].
     pub(super) arrivals: Vec<(Instant, u64)>,
     pub(super) bytes: usize,
 }
@@ -59,7 +60,7 @@ impl Queue {
         self.waiting.lock()
     }
 
-    /// With one wake-up. What is refused is answered at once.
+    /// Posts requests with one wake-up. Refused requests are failed immediately.
     pub(super) fn post(&self, requests: impl IntoIterator<Item = Request>) {
         let mut waiting = self.lock();
         let refused = waiting.push(requests);
@@ -68,7 +69,7 @@ impl Queue {
         refused.into_iter().for_each(Refused::answer);
     }
 
-    /// The log thread looks what there is to do.
+    /// Makes the log thread check for deferred work.
     pub(super) fn tick(&self) {
         let mut waiting = self.lock();
         waiting.wants_tick = true;
@@ -81,7 +82,7 @@ impl Queue {
         self.wake(&mut waiting);
     }
 
-    /// Closes it, and answers what waits: nobody will take it.
+    /// Closes the queue after a panic and fails the queued requests, which no thread will take any more.
     pub(super) fn abandon(&self) {
         let mut waiting = self.lock();
         waiting.is_closed = true;
@@ -100,13 +101,13 @@ impl Queue {
 }
 
 impl Waiting {
-    /// Returns those that are refused.
+    /// Enqueues requests and returns those that are refused.
     pub(super) fn push(&mut self, requests: impl IntoIterator<Item = Request>) -> Vec<Refused> {
         let before = self.requests.len();
         let refused = requests.into_iter().filter_map(|request| self.enqueue(request)).collect();
         let came = (self.requests.len() - before) as u64;
         if came > 0 {
-            #[expect(clippy::disallowed_methods, reason = "the shell reads the clock")]
+            #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
             self.arrivals.push_back((Instant::now(), came));
         }
         refused
@@ -117,7 +118,7 @@ impl Waiting {
         if self.is_closed {
             return Some(Refused { request, why: Refusal::Closed });
         }
-        // An empty queue takes anything, so that no size of entry is refused for ever.
+        // An empty queue accepts a request of any size, so that no entry is refused forever because of its size.
         let is_full = self.requests.len() >= self.max_requests
             || (self.bytes + bytes > self.max_bytes && !self.requests.is_empty());
         if is_full && matches!(request, Request::Add { .. }) {
@@ -128,7 +129,7 @@ impl Waiting {
         None
     }
 
-    /// The oldest requests, until they have so many bytes.
+    /// Removes the oldest requests until they total at least `bytes`.
     pub(super) fn take(&mut self, bytes: usize) -> Batch {
         let mut batch = Batch::default();
         let is_wanted = |request: &&Request| {
@@ -154,13 +155,13 @@ impl Waiting {
         batch
     }
 
-    /// Whether the log thread has a reason to get up.
+    /// Whether the log thread has a reason to wake up.
     pub(super) fn has_work(&self) -> bool {
         !self.requests.is_empty() || self.is_closed || self.wants_tick
     }
 }
 
-/// A request that did not get into the queue.
+/// A request that the queue did not accept.
 pub(crate) struct Refused {
     request: Request,
     why: Refusal,
@@ -168,12 +169,12 @@ pub(crate) struct Refused {
 
 enum Refusal {
     Full,
-    /// Nothing of it was done, but the caller may not know that of requests posted before.
+    /// The bookie is closed. This request had no effect, but the caller cannot assume that for requests posted earlier.
     Closed,
 }
 
 impl Refused {
-    /// Calls back; not to be done with a lock held.
+    /// Fails the request through its callback. Must not be called with a lock held.
     pub(crate) fn answer(self) {
         let ledger = self.request.ledger();
         self.request.fail(match self.why {

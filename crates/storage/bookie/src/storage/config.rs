@@ -1,3 +1,5 @@
+//! The settings of a storage, and the result and errors of opening one.
+
 use std::sync::Arc;
 
 use disk::Disk;
@@ -7,16 +9,16 @@ use super::members::MAX_MEMBERS;
 use super::settle::LostFolder;
 use crate::{BookieConfig, CompactionConfig, OpenError, Recovered, ScrubConfig};
 
-/// How a node keeps its storage.
+/// The settings of a node's storage.
 #[derive(Clone, Debug)]
 pub struct StorageConfig {
-    /// Of the log in each folder. What may wait in queues and be kept in memory counts for all folders together.
+    /// The settings of the log in each directory. Queue and cache limits are totals for all directories.
     pub log: BookieConfig,
     pub disk_use: DiskUseConfig,
-    /// How damage is looked for in the background; `None`: not at all.
+    /// The settings of background scrubbing; `None` disables it.
     pub scrub: Option<ScrubConfig>,
-    /// Give up the folders that are lost: they are no part of the storage any more, and what was in them is said to be absent. Only an
-    /// operator can decide that, after other bookies have given their copies to somebody else.
+    /// Whether to give up lost directories: they are removed from the storage, and their ledgers are reported as
+    /// absent. Only an operator can make this decision, after the ledgers have been re-replicated from other bookies.
     pub accept_lost_folders: bool,
 }
 
@@ -32,7 +34,7 @@ impl Default for StorageConfig {
 }
 
 impl StorageConfig {
-    /// What each of so many folders gets.
+    /// Returns the settings for one log when the limits are divided among `folders` directories.
     pub(super) fn log_of_one(&self, folders: usize) -> BookieConfig {
         let all = &self.log;
         BookieConfig {
@@ -51,12 +53,13 @@ impl StorageConfig {
     }
 }
 
-/// One folder of a storage.
+/// One log directory of a storage.
 #[derive(Clone)]
 pub struct LogFolder {
-    /// As the operator wrote it into the configuration: for messages and metrics.
+    /// The path as written in the configuration, for messages and metrics.
     pub path: String,
-    /// The log lies in the folder [`BookieConfig::folder`] of it, beside the list of all folders. Or why it cannot be used.
+    /// The opened directory, or why it cannot be used. It holds the members file and, in its subdirectory
+    /// [`BookieConfig::folder`], the log.
     pub disk: Result<Arc<dyn Disk>, Arc<str>>,
 }
 
@@ -66,29 +69,30 @@ impl std::fmt::Debug for LogFolder {
     }
 }
 
-/// What was found in one folder when a storage was opened.
+/// What was found in one directory when a storage was opened.
 #[derive(Clone, Debug)]
 pub struct FoundFolder {
     pub path: String,
-    /// Whoever opened the storage logs the damage. That a folder is lost has been logged.
+    /// The recovery result, or why the directory is lost. The caller is responsible for logging corruption; a lost
+    /// directory has already been logged.
     pub found: Result<Recovered, LostFolder>,
 }
 
 /// Why a storage cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenStorageError {
-    #[error("no log folder is configured: name at least one")]
+    #[error("no log directory is configured: configure at least one")]
     NoFolder,
-    #[error("too many log folders: {given}, at most {} are possible", MAX_MEMBERS)]
+    #[error("too many log directories: {given} are configured, but at most {} are supported", MAX_MEMBERS)]
     TooManyFolders { given: usize },
-    #[error("`{folder}` is named twice as a log folder")]
+    #[error("`{folder}` is configured twice as a log directory")]
     SameFolder { folder: String },
     #[error(transparent)]
     DiskUse(#[from] DiskUseError),
-    /// The folders were not touched.
-    #[error("the log folders belong to different storages: name only those of one of them")]
+    /// The directories belong to different storages. None of them was changed.
+    #[error("the log directories belong to different bookies: configure only the directories of one bookie")]
     Mixed,
-    #[error("no log folder can be used; {}", .folders.iter().map(|(path, why)| format!("`{path}`: {why} ({})", why.way_out())).collect::<Vec<_>>().join("; "))]
+    #[error("no log directory can be used; {}", .folders.iter().map(|(path, why)| format!("`{path}`: {why} ({})", why.way_out())).collect::<Vec<_>>().join("; "))]
     NoneUsable { folders: Vec<(String, LostFolder)> },
     #[error("cannot start the log")]
     Log(#[source] OpenError),

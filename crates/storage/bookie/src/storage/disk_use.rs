@@ -1,30 +1,33 @@
-//! Decides which folders take entries while their disks fill up and empty again, and when the whole storage is read-only. No I/O, no clock:
-//! readings come in, admissions and the storage's state come out.
+//! Decides which directories accept entries as their disks fill and empty, and when the whole storage is read-only.
+//! This module has no I/O and no clock: measurements come in, and admission levels and the storage's state come out.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Admission;
 
-/// From which use of its disk on a folder takes no entries. Shares are of the whole file system, from 0 to 1.
+/// The disk usage at which a directory stops accepting entries. Thresholds are fractions of the whole file system, from
+/// 0 to 1.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DiskUseConfig {
-    /// Above it the folder is full: it takes only urgent entries, and those only while there is room for them.
+    /// Above this usage the directory is full: it accepts only high-priority entries, and only while there is space for
+    /// them.
     pub threshold: f64,
-    /// Above it the folder is said to be nearly full. Nothing else follows here; collecting garbage may change its ways.
+    /// Above this usage the directory is reported as nearly full. That has no effect in this crate, but garbage
+    /// collection may react to it.
     pub warn_threshold: f64,
-    /// A full folder takes entries again once it is below this; `None`: as `threshold`.
+    /// A full directory accepts entries again once its usage is below this. `None` means the same as `threshold`.
     pub low_water_mark: Option<f64>,
-    /// How often the disks are looked at.
+    /// The interval between disk usage checks.
     pub check_interval: Duration,
-    /// Urgent entries are taken by a full folder while so many bytes are free on its disk.
+    /// A full directory accepts high-priority entries as long as its disk has this many bytes free.
     pub min_usable_for_high_priority_bytes: u64,
-    /// Whether one full folder makes the whole storage read-only.
+    /// Whether one full directory makes the whole storage read-only.
     pub read_only_on_any_full: bool,
 }
 
 impl Default for DiskUseConfig {
-    /// The original's defaults.
+    /// BookKeeper's defaults.
     fn default() -> Self {
         DiskUseConfig {
             threshold: 0.95,
@@ -37,14 +40,14 @@ impl Default for DiskUseConfig {
     }
 }
 
-/// A setting that contradicts itself or another one.
+/// An invalid or contradictory disk usage setting.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum DiskUseError {
-    #[error("disk usage {what} is {given}: expected a share above 0 and up to 1")]
+    #[error("disk usage {what} is {given}: expected a fraction above 0 and at most 1")]
     Share { what: &'static str, given: f64 },
     #[error("disk usage {what} is {given}: expected at most the threshold, {threshold}")]
     AboveThreshold { what: &'static str, given: f64, threshold: f64 },
-    #[error("the disk check interval is zero: expected some seconds")]
+    #[error("the disk check interval is zero: expected a positive duration")]
     Interval,
 }
 
@@ -68,18 +71,18 @@ impl DiskUseConfig {
     }
 }
 
-/// How full a folder's disk is.
+/// How full a directory's disk is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum DiskLevel {
     #[default]
     Normal,
     /// Above [`DiskUseConfig::warn_threshold`].
     NearlyFull,
-    /// Was above [`DiskUseConfig::threshold`], and is not yet below the low-water mark.
+    /// Usage exceeded [`DiskUseConfig::threshold`] and has not fallen below the low-water mark since.
     Full,
 }
 
-/// The space of a folder's disk, in bytes.
+/// The total and free space of a directory's disk, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskSpace {
     pub total: u64,
@@ -87,38 +90,38 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// The share that cannot be used any more, from 0 to 1.
+    /// The fraction of the disk that is not available, from 0 to 1.
     pub fn used_share(&self) -> f64 {
         if self.total == 0 { 1.0 } else { 1.0 - self.usable.min(self.total) as f64 / self.total as f64 }
     }
 }
 
-/// What a folder takes at the moment, and why not more.
+/// Which adds a directory currently accepts, and the reason for any restriction.
 #[derive(Clone, PartialEq, Debug)]
 pub struct FolderState {
-    /// As it is configured.
+    /// The directory's path as configured.
     pub path: String,
-    /// As of the last reading; `None` if the disk could not be measured.
+    /// The space at the last check, or `None` if the check failed.
     pub space: Option<DiskSpace>,
     pub level: DiskLevel,
     pub admission: Admission,
-    /// Why not everything is taken; empty if it is.
+    /// Why some adds are refused; empty if all are accepted.
     pub reason: Arc<str>,
 }
 
-/// What the storage takes at the moment.
+/// Which adds the storage currently accepts.
 #[derive(Clone, PartialEq, Debug)]
 pub struct StorageState {
-    /// Why no folder takes entries of [`Priority::Normal`](crate::Priority::Normal); `None` if one does.
+    /// Why no directory accepts entries of [`Priority::Normal`](crate::Priority::Normal), or `None` if one does.
     pub read_only: Option<Arc<str>>,
-    /// Whether some folder takes entries of [`Priority::High`](crate::Priority::High).
+    /// Whether some directory accepts entries of [`Priority::High`](crate::Priority::High).
     pub takes_high_priority: bool,
-    /// In the order of the configuration, without those that are lost.
+    /// The directories in configuration order, omitting lost ones.
     pub folders: Vec<FolderState>,
 }
 
 impl StorageState {
-    /// Whether anything but the figures differs.
+    /// Whether the two states have the same disk levels and accept the same adds. Free space and reasons are ignored.
     pub(super) fn is_like(&self, other: &StorageState) -> bool {
         let essence = |state: &StorageState| {
             let folders = state.folders.iter().map(|folder| (folder.level, folder.admission));
@@ -133,14 +136,14 @@ struct Folder {
     path: String,
     space: Option<DiskSpace>,
     level: DiskLevel,
-    /// Why the disk could not be measured.
+    /// Why the last disk usage check failed.
     unmeasured: Option<Arc<str>>,
-    /// Why the log itself takes nothing.
+    /// Why the log itself refuses entries.
     log_refuses: Option<Arc<str>>,
     is_shut: bool,
 }
 
-/// The decisions.
+/// The state machine that derives admission levels from disk usage and the state of each log.
 #[derive(Debug)]
 pub(super) struct DiskUse {
     config: DiskUseConfig,
@@ -148,14 +151,14 @@ pub(super) struct DiskUse {
     is_read_only_by_order: bool,
 }
 
-/// Something that was learned.
+/// An input to [`DiskUse`].
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     Measured {
         folder: usize,
         space: Result<DiskSpace, Arc<str>>,
     },
-    /// Why the folder's log takes no entries, and whether it must not get new ledgers.
+    /// The state of a directory's log: why it refuses entries, and whether it must not get new ledgers.
     Log {
         folder: usize,
         refuses: Option<Arc<str>>,
@@ -226,21 +229,21 @@ impl DiskUse {
 }
 
 impl Folder {
-    /// What the folder alone would take.
+    /// Returns the directory's admission level and its reason, ignoring the other directories.
     fn admission(&self, config: &DiskUseConfig) -> (Admission, Arc<str>) {
         if let Some(detail) = &self.log_refuses {
             return (Admission::Nobody, detail.clone());
         }
         if self.is_shut {
-            return (Admission::Nobody, "its list of log folders cannot be written".into());
+            return (Admission::Nobody, "its list of log directories (storage.members) cannot be written".into());
         }
         if let Some(detail) = &self.unmeasured {
-            return (Admission::Nobody, format!("its disk cannot be measured: {detail}").into());
+            return (Admission::Nobody, format!("its disk usage cannot be checked: {detail}").into());
         }
         match (self.level, self.space) {
             (DiskLevel::Full, Some(space)) => {
                 let (used, limit) = (space.used_share() * 100.0, config.threshold * 100.0);
-                let reason = format!("its disk is {used:.1} % full, and is used up to {limit:.1} %");
+                let reason = format!("its disk is {used:.1} % full, and the usage threshold is {limit:.1} %");
                 (self.while_read_only(config), reason.into())
             }
             (DiskLevel::Full, None) => (Admission::Nobody, "its disk is full".into()),
@@ -288,13 +291,13 @@ mod tests {
         disk_use
     }
 
-    /// A disk of 100 GiB that is full to so many percent.
+    /// A measurement of a 100 GiB disk with this usage in percent.
     fn measured(folder: usize, percent: u64) -> Event {
         let space = DiskSpace { total: 100 * GIB, usable: (100 - percent) * GIB };
         Event::Measured { folder, space: Ok(space) }
     }
 
-    /// `E`verybody, `H`igh priority, `N`obody per folder; capital `R` if the storage is read-only.
+    /// One letter per directory (`E`verybody, `H`igh priority, `N`obody), followed by `R` if the storage is read-only.
     fn show(disk_use: &DiskUse) -> String {
         let state = disk_use.state();
         assert_eq!(

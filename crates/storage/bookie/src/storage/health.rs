@@ -1,4 +1,5 @@
-//! Brings what is learned about the folders' disks and logs to the decisions, and the decisions to the logs and to whoever watches.
+//! Feeds disk usage and the state of each log into the `DiskUse` state machine, and passes its decisions on to the logs
+//! and to watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +13,7 @@ type Watch = Box<dyn Fn(&Arc<StorageState>) + Send>;
 
 pub(super) struct Health {
     decisions: Mutex<Decisions>,
-    /// Apart from the decisions, so that a watcher may read it.
+    /// Locked separately from `decisions`, so that a watcher can read it during its callback.
     state: Mutex<Arc<StorageState>>,
 }
 
@@ -40,7 +41,7 @@ impl Health {
 }
 
 impl Shared {
-    /// Reads the space of all disks.
+    /// Measures the space of all disks and updates the state.
     pub(super) fn measure(&self) {
         let measured = |(i, folder): (usize, &super::Folder)| {
             let space = folder.disk.total_bytes().and_then(|total| {
@@ -52,7 +53,7 @@ impl Shared {
         self.learn(self.folders.iter().enumerate().map(measured).collect());
     }
 
-    /// Asks the logs how they are.
+    /// Updates the state from each log's current condition.
     pub(super) fn look(&self) {
         self.learn(Vec::new());
     }
@@ -81,12 +82,12 @@ impl Shared {
         }
         for (before, now) in before.folders.iter().zip(&state.folders) {
             if (before.level, before.admission) != (now.level, now.admission) {
-                tracing::warn!(folder = now.path, level = ?now.level, admission = ?now.admission, reason = %now.reason, "log folder changed");
+                tracing::warn!(folder = now.path, level = ?now.level, admission = ?now.admission, reason = %now.reason, "disk usage level or write admission of a log directory changed");
             }
         }
         match (&before.read_only, &state.read_only) {
             (None, Some(reason)) => tracing::warn!(%reason, "storage is read-only"),
-            (Some(_), None) => tracing::info!("storage takes entries again"),
+            (Some(_), None) => tracing::info!("storage accepts entries again"),
             (None, None) | (Some(_), Some(_)) => {}
         }
         for watch in &decisions.watches {

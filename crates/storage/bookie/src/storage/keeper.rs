@@ -1,7 +1,8 @@
-//! The thread that keeps the folders of a storage informed of each other.
+//! The storage's maintenance thread, which announces ledger ids to all directories and checks disk usage periodically.
 //!
-//! Before a ledger is made, all folders must know an id above its own: should the ledger's folder be lost, the others can tell the ledgers
-//! that may have been in it from those that are new. Ids are announced ahead, so a new ledger hardly ever waits.
+//! Before a ledger is created, all directories must have recorded an id above its own; this is called *announcing* the
+//! id. If the ledger's directory is lost, the others can then distinguish the ledgers that may have been in it from new
+//! ones. Ids are announced in advance, so a new ledger rarely has to wait.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use super::opening::IDS_AHEAD;
 use super::{Detour, Folder, Posted, Posting, Shared};
 use crate::Request;
 
-/// Which ledger ids are announced, and the requests that wait for more.
+/// The bound of the announced ledger ids, and the requests that wait for it to be raised.
 pub(super) struct NewLedgers {
     below: AtomicI64,
-    /// A ledger with this id or a higher one makes it worth announcing more; `MAX` while somebody has asked for that.
+    /// A ledger with this id or a higher one triggers the next announcement. `MAX` while one has been requested.
     nearly: AtomicI64,
     queue: Mutex<Queue>,
     arrived: Condvar,
@@ -30,18 +31,18 @@ pub(super) struct NewLedgers {
 struct Queue {
     requests: VecDeque<Request>,
     bytes: usize,
-    /// Announce ids up to this one.
+    /// The highest ledger id for which an announcement has been requested.
     wanted: Option<i64>,
-    /// A log takes less or more than before.
+    /// Whether a log has started or stopped refusing entries.
     must_look: bool,
     is_closed: bool,
 }
 
-/// Whether a request waits.
+/// Whether a request has been queued to wait for an announcement.
 pub(super) enum Waits {
     Yes,
     NoLonger(Request),
-    /// It changes nothing, and nobody waits before it.
+    /// The request changes nothing, and no earlier request for its ledger is waiting.
     Nothing(Request),
     Refused(BookieError, Request),
 }
@@ -57,16 +58,17 @@ impl NewLedgers {
         }
     }
 
-    /// Every folder knows that there may be ledgers with ids below this one.
+    /// The bound of the announced ids: every directory has recorded that ledgers with lower ids may exist.
     pub(super) fn below(&self) -> i64 {
         self.below.load(Ordering::Acquire)
     }
 
-    /// Lets a request for a ledger that is not announced wait until it is.
+    /// Queues a request until its ledger's id has been announced.
     pub(super) fn wait(&self, request: Request) -> Waits {
         let ledger = request.ledger();
         let mut queue = self.queue.lock();
-        // The bound rises with the queue locked and empty, so whoever sees it cannot overtake who waited.
+        // The bound is raised while the queue is locked and drained, so a request that sees the new bound cannot
+        // overtake one that waited.
         if ledger.0 < self.below() {
             return Waits::NoLonger(request);
         }
@@ -92,7 +94,8 @@ impl NewLedgers {
         Waits::Yes
     }
 
-    /// A request for this ledger went to its folder: when few announced ids are left, more are announced.
+    /// Records that a request for this ledger was routed. Requests the next announcement when few announced ids are
+    /// left.
     pub(super) fn passed(&self, ledger: i64) {
         if ledger >= self.nearly.load(Ordering::Relaxed) && self.nearly.swap(i64::MAX, Ordering::Relaxed) <= ledger {
             let mut queue = self.queue.lock();
@@ -101,7 +104,7 @@ impl NewLedgers {
         }
     }
 
-    /// A log has something to tell.
+    /// Asks the maintenance thread to refresh the state, because a log's condition has changed.
     pub(super) fn look(&self) {
         self.queue.lock().must_look = true;
         self.arrived.notify_one();
@@ -124,9 +127,9 @@ enum Turn {
     Stop,
 }
 
-/// Runs until the storage is closed; measures the disks at every `interval`.
+/// Runs until the storage is closed, and checks disk usage every `interval`.
 pub(super) fn run(shared: &Arc<Shared>, mut members: Members, interval: Duration) {
-    #[expect(clippy::disallowed_methods, reason = "a shell reads the clock")]
+    #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
     let mut measure_at = Instant::now() + interval;
     loop {
         match next_turn(&shared.new_ledgers, measure_at) {
@@ -140,7 +143,7 @@ pub(super) fn run(shared: &Arc<Shared>, mut members: Members, interval: Duration
             Turn::Measure => {
                 tell_again(shared, &members);
                 shared.measure();
-                #[expect(clippy::disallowed_methods, reason = "a shell reads the clock")]
+                #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
                 let now = Instant::now();
                 measure_at = now + interval;
             }
@@ -167,21 +170,22 @@ fn next_turn(new_ledgers: &NewLedgers, measure_at: Instant) -> Turn {
     }
 }
 
-/// How often a list is written before its folder counts as one that cannot be told.
+/// The number of attempts to write a members file before its directory counts as unwritable.
 const TRIES: usize = 3;
 
-/// Raises the bound beyond this id in every folder that can still be written. Whether any could.
+/// Raises the bound above `wanted` in every directory that can still be written. Returns whether any could be.
 ///
-/// A folder that cannot is shut. Should only that one be left at the next start, it would take the newest ledgers of the others for
-/// ones that never were; so it is tried several times, and again whenever the disks are looked at.
+/// A directory that cannot be written gets no new ledgers. If it were the only one left at the next start, it would
+/// treat the newest ledgers of the other directories as never having existed. The write is therefore attempted several
+/// times, and again at every disk check.
 fn announce(shared: &Shared, members: &mut Members, wanted: i64) -> bool {
     members.ids_below = members.ids_below.max(wanted.saturating_add(IDS_AHEAD));
     members.revision += 1;
-    // Every folder must be tried.
+    // `count` rather than `any`, because every directory must be tried.
     shared.folders.iter().filter(|folder| tell(folder, members)).count() > 0
 }
 
-/// Tells those that could not be told before.
+/// Retries the members files that could not be written before.
 fn tell_again(shared: &Shared, members: &Members) {
     for folder in shared.folders.iter().filter(|folder| folder.is_shut.load(Ordering::Relaxed)) {
         tell(folder, members);
@@ -190,7 +194,8 @@ fn tell_again(shared: &Shared, members: &Members) {
 
 fn tell(folder: &Folder, members: &Members) -> bool {
     let mark = Mark { own: folder.number, all: members.clone() };
-    // After a failed sync the bytes are written anew, so that the next one does not only seem to keep them.
+    // After a failed fsync the bytes are written again, because a second fsync alone could succeed without persisting
+    // them.
     let mut outcome = members::write(&*folder.disk, &mark);
     for _ in 1..TRIES {
         if outcome.is_err() {
@@ -200,20 +205,20 @@ fn tell(folder: &Folder, members: &Members) -> bool {
     match outcome {
         Ok(()) => {
             if folder.is_shut.swap(false, Ordering::Relaxed) {
-                tracing::info!(folder = folder.path, "the list of log folders can be written again");
+                tracing::info!(folder = folder.path, "the list of log directories (storage.members) can be written again");
             }
             true
         }
         Err(error) => {
             if !folder.is_shut.swap(true, Ordering::Relaxed) {
-                tracing::error!(folder = folder.path, %error, "cannot write the list of log folders: no new ledgers go here");
+                tracing::error!(folder = folder.path, %error, "cannot write the list of log directories (storage.members): no new ledgers are placed in this directory");
             }
             false
         }
     }
 }
 
-/// Posts the requests that waited, in their order, then lets others pass.
+/// Posts the waiting requests in order, and only then raises the bound for other requests.
 fn let_go(shared: &Shared, below: i64, is_announced: bool) {
     let mut posting = Posting::new(shared);
     {
@@ -223,13 +228,13 @@ fn let_go(shared: &Shared, below: i64, is_announced: bool) {
         for request in waiting {
             let ledger = request.ledger();
             if !is_announced {
-                let reason = "no log folder can be written".into();
+                let reason = "no log directory is writable".into();
                 let refusal = Detour::Refuse(BookieError::ReadOnly { ledger, reason });
                 posting.note(Posted::NotTo(refusal, request));
                 continue;
             }
             match shared.put(request, below) {
-                // It came while others were announced.
+                // This request arrived during the announcement and needs another one.
                 Posted::NotTo(Detour::Announce, request) => {
                     queue.bytes += request.queue_bytes();
                     queue.requests.push_back(request);

@@ -1,50 +1,52 @@
-//! Which folders belong to a storage: a small file in each of them that names them all.
+//! The members file: a small file in each directory of a storage that lists all its directories.
 //!
-//! The file has two slots of [`SLOT_BYTES`] that are written in turn, in place, so that it can be changed on a full disk and a torn
-//! write leaves the other one. The sound slot with the higher revision counts. A slot, little-endian:
+//! The file has two slots of [`SLOT_BYTES`] that are overwritten alternately, so that it can be changed on a full disk
+//! and a torn write leaves the other slot intact. The valid slot with the higher revision wins. The layout of a slot,
+//! little-endian:
 //!
 //! | offset | size | field |
 //! |---|---|---|
 //! | 0 | 8 | magic `HULSESET` |
 //! | 8 | 4 | format version |
 //! | 12 | 4 | CRC-32C of the slot from offset 16 to the end of the last member |
-//! | 16 | 8 | storage: a random number that all its folders share |
-//! | 24 | 8 | the number of the folder that the file lies in, which is also its log's |
+//! | 16 | 8 | storage: a random number that all its directories share |
+//! | 24 | 8 | the number of the directory that holds the file, which is also its log's number |
 //! | 32 | 8 | revision |
-//! | 40 | 8 | no folder holds a ledger with this id or a higher one |
+//! | 40 | 8 | no directory holds a ledger with this id or a higher one |
 //! | 48 | 2 | number of members |
 //! | 50 | n | members |
 //!
-//! A member: number u64, flags u8 (1: its log has a segment; 2: lost), u64: if it is lost, no ledger with this id or a higher one can have
-//! been in it, else 0; length of the path u16, path.
+//! Each member consists of its number (u64); flags (u8: 1 = its log has a segment, 2 = lost); a bound (u64: for a lost
+//! member, no ledger with this id or a higher one can have been in it, otherwise 0); the length of its path (u16); and
+//! the path.
 
 use std::io;
 use std::path::Path;
 
 use disk::{Disk, OpenMode, SyncPoint};
 
-/// Makes a change of the list of folders durable before anything depends on it.
+/// Makes a change of the members file durable before anything depends on it.
 pub const SYNC_MEMBERS: SyncPoint = SyncPoint("storage-members");
 
-/// The file's name, beside the log's folder.
+/// The name of the members file, which is beside the log's directory.
 pub(crate) const FILE: &str = "storage.members";
 pub(crate) const SLOT_BYTES: usize = 64 << 10;
 const FORMAT_VERSION: u32 = 1;
 const MAGIC: [u8; 8] = *b"HULSESET";
 const HEAD_LEN: usize = 50;
-/// So that all members fit into a slot.
+/// Paths are truncated to this length so that all members fit into a slot.
 const MAX_PATH_BYTES: usize = 512;
 pub(crate) const MAX_MEMBERS: usize = 100;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Member {
-    /// Never used twice; also the number of the folder's log.
+    /// Identifies the directory and is never reused. It is also the number of the directory's log.
     pub(crate) number: u64,
-    /// Whether there must be a segment in its log.
+    /// Whether the directory's log has had a segment, and must therefore still have one.
     pub(crate) has_begun: bool,
-    /// It is lost, and held no ledger with this id or a higher one.
+    /// Set if the directory is lost: it held no ledger with this id or a higher one.
     pub(crate) lost_below: Option<i64>,
-    /// Where it was last seen.
+    /// The path at which the directory was last seen.
     pub(crate) path: String,
 }
 
@@ -52,19 +54,19 @@ pub(crate) struct Member {
 pub(crate) struct Members {
     pub(crate) storage: u64,
     pub(crate) revision: u64,
-    /// No folder holds a ledger with this id or a higher one.
+    /// No directory holds a ledger with this id or a higher one.
     pub(crate) ids_below: i64,
     pub(crate) members: Vec<Member>,
 }
 
-/// The content of one folder's file.
+/// The content of one directory's members file: the directory's own number and the list of all members.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Mark {
     pub(crate) own: u64,
     pub(crate) all: Members,
 }
 
-/// What a folder's file says.
+/// The result of reading a members file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum MarkFinding {
     Absent,
@@ -115,7 +117,7 @@ impl Mark {
         bytes
     }
 
-    /// `Absent`: the slot was never written.
+    /// Returns `Absent` if the slot was never written.
     fn decode(slot: &[u8]) -> MarkFinding {
         match Self::take_apart(slot) {
             _ if slot.iter().all(|byte| *byte == 0) => MarkFinding::Absent,
@@ -125,7 +127,8 @@ impl Mark {
         }
     }
 
-    /// A format version that is not ours, or `None` for bytes that are no slot.
+    /// Parses a slot. Returns `Err` with the version if the format version is unsupported, and `None` if the slot is
+    /// corrupt.
     fn take_apart(slot: &[u8]) -> Option<Result<Mark, u32>> {
         let mut rest = slot;
         let mut take = |len: usize| {
@@ -162,7 +165,7 @@ impl Mark {
     }
 }
 
-/// Reads a folder's file.
+/// Reads a directory's members file.
 pub(crate) fn read(disk: &dyn Disk) -> io::Result<MarkFinding> {
     let file = match disk.open(Path::new(FILE), OpenMode::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(MarkFinding::Absent),
@@ -184,14 +187,15 @@ pub(crate) fn read(disk: &dyn Disk) -> io::Result<MarkFinding> {
     })
 }
 
-/// Writes a folder's file; durable on return, but for the name of a new one: that becomes durable with the name of the log's folder beside
-/// it, before the log begins. After an error either content may be found.
+/// Writes a directory's members file. It is durable on return, except for the directory entry of a new file, which
+/// becomes durable together with that of the log's directory before the log is first written. After an error, either
+/// the old or the new content may be found.
 pub(crate) fn write(disk: &dyn Disk, mark: &Mark) -> io::Result<()> {
     let path = Path::new(FILE);
     let file = match disk.open(path, OpenMode::Write) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let file = disk.create(path, OpenMode::Write)?;
-            // Both slots get their blocks now, so that a full disk later is none of their business.
+            // Allocate both slots now, so that later writes succeed on a full disk.
             file.write_all_at(&vec![0; 2 * SLOT_BYTES], 0)?;
             file
         }

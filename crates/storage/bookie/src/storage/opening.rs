@@ -1,4 +1,5 @@
-//! Opens the folders of a storage: looks at all of them, settles who belongs to it, opens the logs, and tells every folder of the others.
+//! Opens the directories of a storage: inspects them all, decides which belong to it, opens their logs, and updates
+//! every members file.
 
 use std::collections::HashSet;
 use std::io;
@@ -12,21 +13,21 @@ use super::settle::{Content, Fate, Finding, LostFolder, settle};
 use crate::open::{draw_log_number, look};
 use crate::{Bookie, BookieConfig, OpenError, Recovered};
 
-/// A folder that is used.
+/// A directory that is in use.
 pub(super) struct OpenedFolder {
     pub(super) number: u64,
     pub(super) path: String,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) bookie: Bookie,
-    /// It does not know of the others, so it takes no new ledgers.
+    /// Whether the members file could not be updated, so that the directory gets no new ledgers.
     pub(super) is_shut: bool,
 }
 
-/// A member of the storage that is not used.
+/// A member directory that is lost and therefore not in use.
 #[derive(Clone, Debug)]
 pub(super) struct LostMember {
     pub(super) path: String,
-    /// No ledger with this id or a higher one was in it.
+    /// The directory held no ledger with this id or a higher one.
     pub(super) below: i64,
 }
 
@@ -37,7 +38,7 @@ pub(super) struct Opened {
     pub(super) found: Vec<FoundFolder>,
 }
 
-/// Ledger ids that are announced ahead, so that few new ledgers have to wait.
+/// How many ledger ids are announced in advance, so that few new ledgers have to wait.
 pub(super) const IDS_AHEAD: i64 = 1024;
 
 pub(super) fn open(
@@ -72,7 +73,8 @@ pub(super) fn open(
     let mut lost = settled.lost;
     let before = members.clone();
 
-    // Who joins says so in its own folder before its log begins: a log without a list would be a stranger's.
+    // A joining directory gets its members file before its log is created, because a log without that file would look
+    // like another storage's.
     let mut fates = settled.fates;
     for (fate, folder) in fates.iter_mut().zip(&folders) {
         let (Fate::Join(number), Ok(disk)) = (&*fate, &folder.disk) else { continue };
@@ -102,7 +104,8 @@ pub(super) fn open(
             };
             let sorted = sorted.as_ref().unwrap_or(disk);
             Some(Bookie::open_on(log, disk.clone(), sorted.clone()).inspect(|(bookie, _)| {
-                // With its first segment a log cannot vanish unnoticed. Where that fails the log says so itself.
+                // Force the creation of the first segment, so that the log cannot vanish unnoticed. The log reports a
+                // failure itself.
                 if bookie.end().is_none() {
                     let _ = bookie.force(bookkeeper_proto::LedgerId(0));
                 }
@@ -167,7 +170,7 @@ pub(super) fn open(
             return Err(OpenStorageError::NoneUsable { folders: failed.into_iter().map(why).collect() });
         }
         for (i, error) in failed {
-            tracing::error!(folder = used[i].path, %error, "cannot write the list of log folders: no new ledgers go here");
+            tracing::error!(folder = used[i].path, %error, "cannot write the list of log directories (storage.members): no new ledgers are placed in this directory");
             used[i].is_shut = true;
         }
     }
@@ -197,8 +200,7 @@ fn report(found: &[FoundFolder]) {
                 folder = folder.path,
                 reason = %why,
                 way_out = why.way_out(),
-                "log folder is not used; ledgers that may have been in it are answered with `unknown ledger state`, the other folders \
-                 are served"
+                "log directory is not used: requests for ledgers that may have been in it fail with `unknown ledger state`; the other directories are served"
             );
         }
     }
@@ -215,7 +217,7 @@ fn inspect(folder: &LogFolder, log: &BookieConfig) -> Finding {
     Finding { path: folder.path.clone(), content }
 }
 
-/// Does the same for each, at the same time.
+/// Runs `task` for each element, in parallel.
 fn side_by_side<T: Sync, R: Send>(all: &[T], task: impl Fn(&T) -> R + Sync) -> Vec<R> {
     if let [one] = all {
         return vec![task(one)];

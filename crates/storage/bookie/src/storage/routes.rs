@@ -1,4 +1,4 @@
-//! Which folder each ledger lives in.
+//! Maps each ledger to the directory that it lives in.
 
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,14 +7,14 @@ use bookkeeper_proto::LedgerId;
 use parking_lot::{RwLock, RwLockReadGuard};
 use rustc_hash::FxHashMap;
 
-/// The number of a folder, counted from 0 in the order of the configuration.
+/// The index of a directory, counted from 0 in configuration order.
 pub(crate) type FolderIndex = usize;
 
-/// Remembers a ledger's folder from the moment its first request is on the way, so that requests that come before the first one is
-/// carried out go the same way. What it does not know the folders themselves know.
+/// Remembers a ledger's directory from the moment its first request is posted, so that requests arriving before that
+/// one is committed go to the same directory. Ledgers without a route are looked up in the directories themselves.
 ///
-/// Invariant: a request is put into its folder's queue while its ledger's shard is locked for reading. So whoever has it locked for
-/// writing sees no request between the look-up and the queue.
+/// Invariant: a request is put into its directory's queue while its ledger's shard is read-locked. While the shard is
+/// write-locked, no request is therefore between the lookup and the queue.
 #[derive(Debug)]
 pub(crate) struct Routes {
     shards: Vec<RwLock<FxHashMap<LedgerId, Route>>>,
@@ -23,14 +23,14 @@ pub(crate) struct Routes {
 #[derive(Debug)]
 struct Route {
     folder: FolderIndex,
-    /// How many requests went this way; it may wrap around.
+    /// The number of requests that have used this route. It may wrap around.
     posted: AtomicU32,
 }
 
-/// A ledger's way, which does not change until this is dropped.
+/// A ledger's route, which cannot change until the guard is dropped.
 pub(crate) struct Way<'a> {
     pub(crate) folder: FolderIndex,
-    /// The number of this request on the way.
+    /// The number of this request among those that have used the route.
     pub(crate) posted: u32,
     _shard: RwLockReadGuard<'a, FxHashMap<LedgerId, Route>>,
 }
@@ -46,8 +46,8 @@ impl Routes {
         &self.shards[ledger.0 as usize % SHARDS]
     }
 
-    /// The ledger's folder for a request that is posted before the answer is dropped. `choose` is asked, with the shard locked, if there
-    /// is none yet.
+    /// Returns the ledger's route, for a request that is queued before the guard is dropped. If there is no route yet,
+    /// `choose` is called with the shard locked.
     pub(crate) fn way<E>(
         &self,
         ledger: LedgerId,
@@ -58,11 +58,11 @@ impl Routes {
             if let Some(way) = Self::follow(ledger, shard.read()) {
                 return Ok(way);
             }
-            // Occupied if somebody else was faster.
+            // The entry is occupied if another thread was faster.
             if let Entry::Vacant(vacant) = shard.write().entry(ledger) {
                 vacant.insert(Route { folder: choose()?, posted: AtomicU32::new(0) });
             }
-            // Once more, because between the two locks the route may go again, with the deletion of its ledger.
+            // Loop, because the deletion of the ledger may remove the route again between the two locks.
         }
     }
 
@@ -73,12 +73,13 @@ impl Routes {
         Some(Way { folder, posted, _shard: shard })
     }
 
-    /// The ledger's folder, if it is remembered.
+    /// The ledger's directory, if it has a route.
     pub(crate) fn get(&self, ledger: LedgerId) -> Option<FolderIndex> {
         self.shard(ledger).read().get(&ledger).map(|route| route.folder)
     }
 
-    /// Forgets a ledger that is deleted, or was never made, if no request went its way after the one with this number.
+    /// Removes the route of a ledger that is deleted or was never created, unless another request has used the route
+    /// after request number `posted`.
     pub(crate) fn forget(&self, ledger: LedgerId, posted: u32) {
         let mut shard = self.shard(ledger).write();
         if shard.get(&ledger).is_some_and(|route| route.posted.load(Ordering::Relaxed) == posted) {

@@ -1,4 +1,4 @@
-//! The thread that looks for damage in one folder, slowly, and what it has found so far.
+//! The rate-limited background thread that scrubs one directory for corruption, and its statistics.
 
 use std::io;
 use std::sync::Arc;
@@ -11,25 +11,26 @@ use parking_lot::{Condvar, Mutex};
 use crate::scrub::{DamagedPart, ScrubConfig, ScrubFinding};
 use crate::{BookieReader, OpenError};
 
-/// What the passes over one folder have done.
+/// The scrubbing statistics of one directory.
 #[derive(Clone, Debug, Default)]
 pub struct ScrubStats {
-    /// That came to their end.
+    /// The number of completed passes.
     pub passes: u64,
     pub read_bytes: u64,
-    /// Damaged stretches of commits: if anything is lost, it is there.
+    /// Corrupt ranges found in commits. Only these can mean data loss.
     pub damaged_commits: u64,
-    /// Damaged headers and indexes: nothing is lost.
+    /// Corrupt headers and indexes found. These cause no data loss.
     pub damaged_indexes: u64,
     /// Segments that could not be read at all.
     pub unreadable: u64,
-    /// Segments of the pass under way, all and those that are done; both 0 between passes.
+    /// The number of segments in the current pass; `pass_done` counts those already verified. Both are 0 between
+    /// passes.
     pub pass_segments: u64,
     pub pass_done: u64,
     pub last_pass: Option<Pass>,
 }
 
-/// A pass that came to its end.
+/// A completed scrubbing pass.
 #[derive(Clone, Copy, Debug)]
 pub struct Pass {
     pub ended: SystemTime,
@@ -38,22 +39,22 @@ pub struct Pass {
 
 pub(super) type OnFinding = Box<dyn Fn(&ScrubFinding) + Send + Sync>;
 
-/// Shared by the thread, its brake and whoever asks.
+/// The state shared by the scrubbing thread, its rate limiter, and callers.
 pub(super) struct Scrubbing {
     path: String,
     stats: Mutex<ScrubStats>,
     is_stopped: Mutex<bool>,
     stopped: Condvar,
-    /// One pass at a time.
+    /// Held during a pass, so that only one runs at a time.
     pass: Mutex<()>,
     on_finding: Mutex<Vec<Arc<OnFinding>>>,
 }
 
-/// Lets through so many bytes a second.
+/// Limits the read rate of a pass.
 #[derive(Clone)]
 struct Brake {
     scrubbing: Arc<Scrubbing>,
-    /// `None`: as fast as the disk.
+    /// `None` means unlimited.
     bytes_per_second: Option<u64>,
 }
 
@@ -82,7 +83,7 @@ impl Scrubbing {
         self.stopped.notify_all();
     }
 
-    /// Waits; whether to go on.
+    /// Sleeps for `time` or until scrubbing is stopped. Returns whether to continue.
     fn pause(&self, time: Duration) -> bool {
         let mut is_stopped = self.is_stopped.lock();
         if !*is_stopped {
@@ -91,14 +92,14 @@ impl Scrubbing {
         !*is_stopped
     }
 
-    /// One pass over what is sealed now. What it found, or `None` if it was stopped.
+    /// Scrubs the segments that are sealed now. Returns the findings, or `None` if scrubbing was stopped.
     pub(super) fn pass(
         self: &Arc<Scrubbing>,
         reader: &BookieReader,
         bytes_per_second: Option<u64>,
     ) -> Option<Vec<ScrubFinding>> {
         let _one_at_a_time = self.pass.lock();
-        #[expect(clippy::disallowed_methods, reason = "a shell reads the clock")]
+        #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
         let began = Instant::now();
         let brake = Brake { scrubbing: self.clone(), bytes_per_second };
         let segments = reader.sealed_segments();
@@ -116,7 +117,7 @@ impl Scrubbing {
                 }
                 Err(error) => {
                     self.stats.lock().unreadable += 1;
-                    tracing::error!(folder = self.path, %segment, %error, "cannot read a segment to verify it");
+                    tracing::error!(folder = self.path, %segment, %error, "scrubbing cannot read a segment; check the disk");
                 }
             }
             self.stats.lock().pass_done += 1;
@@ -124,7 +125,7 @@ impl Scrubbing {
         let mut stats = self.stats.lock();
         stats.passes += 1;
         (stats.pass_segments, stats.pass_done) = (0, 0);
-        #[expect(clippy::disallowed_methods, reason = "a shell reads the clock")]
+        #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
         let ended = SystemTime::now();
         stats.last_pass = Some(Pass { ended, took: began.elapsed() });
         Some(all)
@@ -147,7 +148,7 @@ impl Scrubbing {
                     entries = entries.len(),
                     ledgers = ledgers.len(),
                     ?first,
-                    "the log is damaged: these entries are answered with an error; other bookies have copies of them"
+                    "scrubbing found corrupt entries: reads of them fail on this bookie and must use replicas on other bookies; check the disk"
                 );
             } else {
                 tracing::warn!(
@@ -155,7 +156,7 @@ impl Scrubbing {
                     offset,
                     bytes = len,
                     ?part,
-                    "part of a segment is damaged that can be told from the rest"
+                    "scrubbing found corruption in a segment that affects no live entry; check the disk"
                 );
             }
             let watches: Vec<Arc<OnFinding>> = self.on_finding.lock().clone();
@@ -166,7 +167,7 @@ impl Scrubbing {
     }
 }
 
-/// Begins the passes over one folder.
+/// Starts the scrubbing thread of one directory.
 pub(super) fn spawn(
     scrubbing: Arc<Scrubbing>,
     reader: BookieReader,
@@ -175,7 +176,7 @@ pub(super) fn spawn(
     let run = move || {
         let mut wait = config.first_after;
         while scrubbing.pause(wait) {
-            #[expect(clippy::disallowed_methods, reason = "a shell reads the clock")]
+            #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
             let began = Instant::now();
             if scrubbing.pass(&reader, Some(config.bytes_per_second.max(1))).is_none() {
                 break;
@@ -187,7 +188,7 @@ pub(super) fn spawn(
     thread.spawn(run).map_err(|source| OpenError::Thread { source })
 }
 
-/// A file that is read no faster than the brake allows.
+/// A read-only file whose reads are rate-limited.
 struct SlowFile {
     file: Arc<dyn DiskFile>,
     brake: Brake,

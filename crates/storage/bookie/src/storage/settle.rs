@@ -1,30 +1,32 @@
-//! Decides at start which of the configured folders are used, and what is known of those that are not. No I/O.
+//! Decides at startup which of the configured directories are used, and what is known about the others. This module
+//! does no I/O.
 
 use std::sync::Arc;
 
 use super::members::{Mark, MarkFinding, Members};
 use crate::open::LogFinding;
 
-/// Why a folder is not used. What was in it is neither served nor called absent, unless it never belonged to the storage.
+/// Why a directory is not used. Its ledgers are neither served nor reported as absent, unless it never belonged to the
+/// storage.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LostFolder {
-    #[error("it cannot be used: {0}")]
+    #[error("the directory cannot be used: {0}")]
     Unusable(Arc<str>),
-    #[error("it is empty although it held ledgers: is its disk mounted?")]
+    #[error("the directory is empty although it held ledgers: is its disk mounted?")]
     Empty,
-    #[error("its log is gone although its list of folders is there")]
+    #[error("the directory has a storage.members file, but its log is missing")]
     NoLog,
-    #[error("it is not in the configuration any more")]
+    #[error("the directory is no longer in the configuration")]
     NotConfigured,
-    #[error("it belongs to another storage")]
+    #[error("the directory belongs to another bookie's storage")]
     OtherStorage,
-    #[error("there is a log in it that does not belong to this storage")]
+    #[error("the directory holds a log that does not belong to this bookie's storage")]
     OtherLog,
-    #[error("it was given up as lost before and is no part of the storage any more")]
+    #[error("the directory was accepted as lost earlier and is no longer part of the storage")]
     GivenUp,
-    #[error("it is a second copy of the folder `{0}`")]
+    #[error("the directory is a second copy of the log directory `{0}`")]
     Copy(Arc<str>),
-    #[error("its list of folders has format version {0}, which another version of this program wrote")]
+    #[error("the directory's storage.members file has format version {0}, written by another version of hulse")]
     OtherVersion(u32),
 }
 
@@ -33,23 +35,21 @@ impl LostFolder {
     pub fn way_out(&self) -> &'static str {
         match self {
             LostFolder::Unusable(_) | LostFolder::Empty | LostFolder::NoLog => {
-                "put the folder back and start again; if it is lost for good, copy its ledgers from other bookies first (recovery of this \
-                 bookie), then start once with lost folders accepted"
+                "put the directory back and restart; if it is permanently lost, first re-replicate its ledgers from other bookies (bookie recovery), then start once with --accept-lost-folders"
             }
             LostFolder::NotConfigured => {
-                "name it in the configuration again; to take it out of use, copy its ledgers to other bookies first, then start once \
-                 with lost folders accepted"
+                "add the directory to the configuration again; to retire it, first re-replicate its ledgers to other bookies, then start once with --accept-lost-folders"
             }
             LostFolder::OtherStorage | LostFolder::OtherLog | LostFolder::Copy(_) => {
-                "name the right folder in the configuration, or empty this one if nothing in it is needed"
+                "configure the correct directory, or empty this one if nothing in it is needed"
             }
-            LostFolder::GivenUp => "empty it if nothing in it is needed; then it is used as a new one",
-            LostFolder::OtherVersion(_) => "use the program that wrote it",
+            LostFolder::GivenUp => "empty the directory if nothing in it is needed; it is then used as a new one",
+            LostFolder::OtherVersion(_) => "use the version of hulse that wrote the directory",
         }
     }
 }
 
-/// What was seen of one configured folder.
+/// What was found in one configured directory.
 #[derive(Clone, Debug)]
 pub(super) struct Finding {
     pub(super) path: String,
@@ -63,7 +63,7 @@ pub(super) enum Content {
 }
 
 impl Finding {
-    /// Numbers of storages, folders and logs that are in use.
+    /// Returns the numbers of storages, directories and logs that this directory shows to be in use.
     pub(super) fn numbers(&self) -> Vec<u64> {
         let mut numbers = Vec::new();
         if let Content::Found(mark, log) = &self.content {
@@ -78,7 +78,7 @@ impl Finding {
         numbers
     }
 
-    /// Whether the folder has to be told of this list.
+    /// Whether the directory's members file must be updated to this list.
     pub(super) fn knows_less_than(&self, members: &Members) -> bool {
         match &self.content {
             Content::Found(MarkFinding::Sound(mark), _) => mark.all.storage == members.storage && mark.all != *members,
@@ -88,31 +88,31 @@ impl Finding {
     }
 }
 
-/// What becomes of one configured folder.
+/// What is done with one configured directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
-    /// A member, with its number.
+    /// The directory is the member with this number.
     Use(u64),
-    /// New, or a log from before there were lists.
+    /// The directory becomes a member. It is new, or holds a log that predates members files.
     Join(u64),
     Lost(LostFolder),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Settled {
-    /// With those that join, and with marks at those that are lost.
+    /// The new member list, including joining directories and with lost ones flagged.
     pub(super) members: Members,
-    /// Of each configured folder.
+    /// The decision for each configured directory.
     pub(super) fates: Vec<Fate>,
     /// Numbers of the members that are lost, and why.
     pub(super) lost: Vec<(u64, LostFolder)>,
 }
 
-/// Two storages have an equal claim to the configuration.
+/// The configured directories belong to two storages, and neither has the stronger claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Mixed;
 
-/// `draw` gives numbers that nobody has.
+/// Reconciles the configured directories with the member list. `new_number` must return unused numbers.
 pub(super) fn settle(
     findings: &[Finding],
     accept_lost: bool,
@@ -136,7 +136,7 @@ pub(super) fn settle(
         };
         fates.push(fate);
     }
-    // Who is not there, and what its folder says.
+    // Find the members that are missing, and the reason for each.
     let mut lost = Vec::new();
     for member in &members.members {
         if fates.contains(&Fate::Use(member.number)) {
@@ -145,13 +145,13 @@ pub(super) fn settle(
         let at = findings.iter().position(|finding| finding.path == member.path);
         let why = match at.map(|at| &fates[at]) {
             Some(Fate::Lost(why)) => why.clone(),
-            // Nothing is in it: either it was emptied, or nothing was ever put into it.
+            // The directory is empty: it was either wiped or never written to.
             Some(Fate::Join(_)) => LostFolder::Empty,
             Some(Fate::Use(_)) | None => LostFolder::NotConfigured,
         };
         lost.push((member.number, why));
     }
-    // A member whose log never began has lost nothing.
+    // A member whose log never had a segment has lost nothing.
     lost.retain(|(number, _)| members.get(*number).is_some_and(|member| member.has_begun));
     if accept_lost {
         lost.clear();
@@ -173,7 +173,7 @@ pub(super) fn settle(
                     member.path.clone_from(&finding.path);
                 }
             }
-            // An empty folder where a lost one was may be an empty mount point.
+            // An empty directory at the path of a lost one may be a mount point without its disk.
             Fate::Join(_)
                 if members.members.iter().any(|member| is_lost(member.number) && member.path == finding.path) =>
             {
@@ -188,9 +188,9 @@ pub(super) fn settle(
 
 enum Identity {
     Member(u64),
-    /// Empty.
+    /// The directory is empty.
     Nobody,
-    /// A log without a list, and no list anywhere.
+    /// The directory holds a log but no members file, and no other directory has one either.
     Adopted(u64),
     Not(LostFolder),
 }
@@ -210,7 +210,7 @@ fn identify(finding: &Finding, members: &Members, is_new_storage: bool) -> Ident
             (Some(member), LogFinding::Empty) if member.has_begun => Identity::Not(LostFolder::NoLog),
             (Some(_), _) => Identity::Member(*own),
         },
-        // The list is lost; the log tells whose it is.
+        // The members file is lost, but the log's number identifies the member.
         (MarkFinding::Absent | MarkFinding::Damaged, LogFinding::Number(number)) => match members.get(*number) {
             Some(_) => Identity::Member(*number),
             None if is_new_storage => Identity::Adopted(*number),
@@ -222,7 +222,8 @@ fn identify(finding: &Finding, members: &Members, is_new_storage: bool) -> Ident
     }
 }
 
-/// The newest list of the storage that most of the folders belong to; among equals, of the one that knows most of the configured paths.
+/// Returns the newest member list of the storage that most directories belong to. Ties go to the storage that lists
+/// most of the configured paths.
 fn newest_list(findings: &[Finding]) -> Result<Option<Members>, Mixed> {
     let marks: Vec<&Mark> = findings
         .iter()
@@ -250,7 +251,7 @@ fn newest_list(findings: &[Finding]) -> Result<Option<Members>, Mixed> {
         [first, second, ..] if claim(*first) == claim(*second) => Err(Mixed),
         [first, ..] => {
             let mut newest = newest_of(*first).cloned();
-            // A folder may have heard of a higher bound before the others.
+            // One directory may have recorded a higher bound before the others.
             let ids_below = marks.iter().filter(|mark| mark.all.storage == *first).map(|mark| mark.all.ids_below).max();
             if let (Some(newest), Some(ids_below)) = (&mut newest, ids_below) {
                 newest.ids_below = ids_below;
@@ -293,7 +294,7 @@ mod tests {
         Finding { path: path.to_owned(), content: Content::Unusable("input/output error".into()) }
     }
 
-    /// What becomes of the folders, which members are lost, and how many there are afterwards.
+    /// Checks the decision for each directory, the lost members, and the resulting member list.
     fn check(findings: &[Finding], accept: bool, fates: &[Fate], lost: &[(u64, LostFolder)], members: &[u64]) {
         let mut next = 900;
         let mut draw = || {
@@ -318,26 +319,26 @@ mod tests {
         let io = Unusable("input/output error".into());
         // The first start.
         check(&[empty("/a"), empty("/b")], false, &[Join(902), Join(903)], &[], &[902, 903]);
-        // A log from before there were lists.
+        // A log that predates members files.
         let plain = found("/a", MarkFinding::Absent, LogFinding::Number(7));
         check(&[plain.clone(), empty("/b")], false, &[Join(7), Join(902)], &[], &[7, 902]);
         check(&[a.clone(), b.clone()], false, &[Use(10), Use(20)], &[], &[10, 20]);
-        // Disks that changed places.
+        // Two disks that were swapped.
         let (c, d) = (sound("/b", 10, &both), sound("/a", 20, &both));
         check(&[c, d], false, &[Use(10), Use(20)], &[], &[10, 20]);
         check(&[a.clone(), b.clone(), empty("/c")], false, &[Use(10), Use(20), Join(901)], &[], &[10, 20, 901]);
-        // Unreadable, wiped, forgotten.
+        // Unreadable, wiped, or dropped from the configuration.
         check(&[a.clone(), unusable("/b")], false, &[Use(10), Lost(io.clone())], &[(20, io.clone())], &[10, 20]);
         check(&[a.clone(), empty("/b")], false, &[Use(10), Lost(Empty)], &[(20, Empty)], &[10, 20]);
         check(std::slice::from_ref(&a), false, &[Use(10)], &[(20, NotConfigured)], &[10, 20]);
         check(&[a.clone(), empty("/c")], false, &[Use(10), Join(901)], &[(20, NotConfigured)], &[10, 20, 901]);
-        // Given up.
+        // The same cases with the loss accepted.
         check(&[a.clone(), unusable("/b")], true, &[Use(10), Lost(io)], &[], &[10]);
         check(&[a.clone(), empty("/b")], true, &[Use(10), Join(901)], &[], &[10, 901]);
         check(std::slice::from_ref(&a), true, &[Use(10)], &[], &[10]);
         let without_b = Members { revision: 6, ..list(1, &[(10, "/a")]) };
         check(&[sound("/a", 10, &without_b), b.clone()], false, &[Use(10), Lost(GivenUp)], &[], &[10]);
-        // The list is gone or damaged, the log is not; and the other way round.
+        // The members file is missing or corrupt but the log is intact, and the reverse.
         for mark in [MarkFinding::Absent, MarkFinding::Damaged] {
             let unmarked = found("/b", mark, LogFinding::Number(20));
             check(&[a.clone(), unmarked], false, &[Use(10), Use(20)], &[], &[10, 20]);
@@ -349,7 +350,7 @@ mod tests {
         check(&[a.clone(), other_log], false, &[Use(10), Lost(OtherLog)], &[(20, OtherLog)], &[10, 20]);
         let headless = found("/b", mark, LogFinding::Unreadable);
         check(&[a.clone(), headless], false, &[Use(10), Use(20)], &[], &[10, 20]);
-        // Of somebody else.
+        // Directories of another storage.
         let foreign = sound("/b", 30, &list(2, &[(30, "/x")]));
         check(&[a.clone(), foreign], false, &[Use(10), Lost(OtherStorage)], &[(20, OtherStorage)], &[10, 20]);
         let stranger = found("/b", MarkFinding::Absent, LogFinding::Number(99));

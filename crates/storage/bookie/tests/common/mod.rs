@@ -1,4 +1,4 @@
-//! What the tests of this crate share: small logs on a simulated disk, and a sink that keeps what it is told.
+//! Shared test fixtures: small logs on a simulated disk, and a sink that collects results.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "every test binary uses its own part")]
 
 use std::io;
@@ -54,7 +54,7 @@ impl Collected {
     }
 }
 
-/// The bytes of an entry, whose content follows from its name and `salt`.
+/// Returns the bytes of an entry, whose content is derived from its ids and `salt`.
 pub fn entry_bytes(ledger: i64, entry: i64, lac: i64, len: usize, salt: u8) -> Bytes {
     let header = EntryHeader {
         ledger: LedgerId(ledger),
@@ -81,7 +81,7 @@ pub fn add_op(ledger: i64, entry: i64, len: usize) -> AddOp {
     }
 }
 
-/// Adds in one call; the results in the order of the adds.
+/// Commits the adds in one call and returns their results in order.
 pub fn add_all(core: &mut BookieCore, ops: Vec<AddOp>) -> Vec<Result<Bytes, BookieError>> {
     let collected = Arc::new(Collected::default());
     let sink: Arc<dyn AddSink> = collected.clone();
@@ -93,7 +93,7 @@ pub fn add(core: &mut BookieCore, ledger: i64, entry: i64, len: usize) -> Result
     add_all(core, vec![add_op(ledger, entry, len)]).remove(0)
 }
 
-/// Posts a request that answers with nothing but success.
+/// Commits a request whose result carries no data, and returns that result.
 pub fn ask(
     core: &mut BookieCore,
     request: impl FnOnce(Box<dyn FnOnce(Result<(), BookieError>) + Send>) -> Request,
@@ -126,14 +126,14 @@ pub fn read(core: &BookieCore, ledger: i64, entry: i64) -> Result<Bytes, BookieE
     core.reader().read(LedgerId(ledger), EntryId(entry))
 }
 
-/// A process that can be killed between two operations on its disk: from then on none of its operations takes effect, while what it did
-/// before, synced or not, is there for the next process.
+/// A process that can be killed between two disk operations. None of its later operations takes effect, while its
+/// earlier ones, fsynced or not, are visible to the next process.
 #[derive(Clone)]
 pub struct Process {
     disk: Arc<dyn Disk>,
     operations_left: Arc<AtomicI64>,
-    /// With these, syncs of the sorted tier report success and happen only after the next segment of the log was freed: an order of steps
-    /// that is wrong, although none is missing.
+    /// If set, the sorted tier's fsyncs report success but are deferred until the next log segment is freed. This
+    /// injects a bug in which no step is missing but the order is wrong.
     late: Option<Arc<Mutex<Vec<Late>>>>,
 }
 
@@ -151,7 +151,7 @@ impl Process {
         Process { late: Some(Arc::default()), ..self }
     }
 
-    /// Whether this sync is put off.
+    /// Defers the fsync if the injected bug applies to it, and returns whether it did.
     fn put_off(&self, point: SyncPoint, late: impl FnOnce() -> Late) -> bool {
         let is_of_merge = [SYNC_SORTED_CONTENT, SYNC_SORTED_NAME].contains(&point);
         let Some(queue) = self.late.as_ref().filter(|_| is_of_merge) else { return false };
@@ -264,7 +264,7 @@ impl DiskFile for ProcessFile {
     }
 }
 
-/// Compaction that finds much to do in small logs.
+/// Adds aggressive compaction settings, so that even small logs are compacted.
 pub fn eager(config: BookieConfig) -> BookieConfig {
     let often = |threshold| Rewriting { threshold, interval: Duration::from_secs(1), max_run_time: None };
     let compaction = CompactionConfig {
@@ -277,12 +277,12 @@ pub fn eager(config: BookieConfig) -> BookieConfig {
     BookieConfig { compaction, ..config }
 }
 
-/// A moment so many seconds after the start.
+/// The time `seconds` after the start.
 pub fn at(seconds: u64) -> CompactionNow {
     CompactionNow { monotonic: Duration::from_secs(seconds), unix_ms: 1_000_000 + seconds * 1000 }
 }
 
-/// Steps the compactor at this time until it has nothing to do, ticking the log in between. Steps taken.
+/// Steps the compactor at this time until it is idle, ticking the log in between. Returns the number of steps.
 pub fn compact(core: &mut BookieCore, compactor: &mut Compactor, seconds: u64) -> u64 {
     for step in 0..100_000 {
         let wait = compactor.step(at(seconds));
