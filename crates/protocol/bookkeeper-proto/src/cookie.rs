@@ -1,8 +1,9 @@
-//! A bookie's cookie: which folders belong to which bookie of which cluster.
+//! A bookie's cookie, which records the directories that belong to a bookie and the cluster that the bookie belongs to.
 //!
-//! The same text lies in the metadata store and in each of the bookie's folders, so that a bookie notices when a folder was
-//! wiped, exchanged or left out. The first line is the version of the layout. Version 3 continues with one line each for
-//! bookie, journal folders and ledger folders; from 4 on a protobuf message in text form follows. Written is version 5.
+//! The same text is stored in the metadata store and in each of the bookie's directories, so that a bookie notices when
+//! a directory was wiped, swapped or omitted. The first line is the layout version. Version 3 continues with one line
+//! each for the bookie id, the journal directories and the ledger directories. From version 4 on, a protobuf message in
+//! text format follows. Hulse writes version 5.
 
 use crate::BookieId;
 use crate::text_format::{Reader, TextError, write_string};
@@ -10,33 +11,34 @@ use crate::text_format::{Reader, TextError, write_string};
 /// The version that is written.
 pub const COOKIE_VERSION: u32 = 5;
 
-/// Older ones are not read by the original, either.
+/// The oldest version that can be read. BookKeeper does not read older ones either.
 const OLDEST_VERSION: u32 = 3;
 
-/// Separates the parts of a list of ledger or index folders: their number, then each of them.
+/// Separates the fields of a list of ledger or index directories: their count, then each path.
 const SEPARATOR: char = '\t';
 
+/// The identity of a bookie: its id, its directories and its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cookie {
     pub bookie: BookieId,
-    /// In the order of the configuration, which counts.
+    /// The journal directories in configuration order, which is significant.
     pub journal_folders: Vec<String>,
-    /// In the order of the configuration, which counts.
+    /// The ledger directories in configuration order, which is significant.
     pub ledger_folders: Vec<String>,
-    /// `None` where no folders of their own are configured: the ledger folders hold the indexes, too.
+    /// The index directories, or `None` if none are configured and the ledger directories hold the indexes too.
     pub index_folders: Option<Vec<String>>,
-    /// Of the cluster; `None` if it had none when the cookie was made.
+    /// The cluster's instance id, or `None` if the cluster had none when the cookie was created.
     pub instance_id: Option<String>,
 }
 
 /// Why some bytes are not a cookie.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CookieError {
-    #[error("a cookie is text, and this is not")]
+    #[error("the cookie is not valid UTF-8 text")]
     NotText,
     #[error("a cookie starts with the version of its layout, this one with `{}`", found.escape_debug())]
     NoVersion { found: String },
-    #[error("the cookie has version {found} of the layout: expected {OLDEST_VERSION} or later")]
+    #[error("the cookie has layout version {found}: expected {OLDEST_VERSION} or later")]
     TooOld { found: u32 },
     #[error("the cookie cannot be read: {reason}")]
     Malformed { reason: String },
@@ -53,7 +55,7 @@ fn malformed(reason: impl ToString) -> CookieError {
 }
 
 impl Cookie {
-    /// Version 5, byte for byte as the original writes it.
+    /// Encodes version 5, byte for byte as BookKeeper writes it.
     pub fn encode(&self) -> String {
         let mut text = format!("{COOKIE_VERSION}\n");
         write_string(&mut text, "bookieHost", &self.bookie.0);
@@ -81,7 +83,8 @@ impl Cookie {
         }
     }
 
-    /// The folders that hold indexes: their own, or those of the ledgers.
+    /// The directories that hold indexes: the index directories if any are configured, otherwise the ledger
+    /// directories.
     pub fn index_folders(&self) -> &[String] {
         self.index_folders.as_deref().unwrap_or(&self.ledger_folders)
     }
@@ -92,8 +95,8 @@ fn decode_lines(text: &str) -> Result<Cookie, CookieError> {
     let mut line = |name| lines.next().ok_or_else(|| malformed(format!("it has no line for its {name}")));
     Ok(Cookie {
         bookie: BookieId::from(line("bookie")?),
-        journal_folders: split_journals(line("journal folders")?),
-        ledger_folders: split(line("ledger folders")?)?,
+        journal_folders: split_journals(line("journal directories")?),
+        ledger_folders: split(line("ledger directories")?)?,
         index_folders: None,
         instance_id: None,
     })
@@ -146,5 +149,5 @@ fn split(text: &str) -> Result<Vec<String>, CookieError> {
         return Ok(folders);
     }
     let found = text.escape_debug();
-    Err(malformed(format!("`{found}`: expected the number of folders and each of them, separated by tabs")))
+    Err(malformed(format!("`{found}`: expected the number of directories followed by each path, separated by tabs")))
 }

@@ -1,9 +1,11 @@
+//! Entry digests, and the master key derived from a ledger's password.
+
 use bytes::Bytes;
 use checksum::Shift;
 use hmac::{Hmac, Mac};
 use sha1::{Digest as _, Sha1};
 
-/// How a ledger's entries are protected. The numbers are those of the metadata format.
+/// The kind of digest that protects a ledger's entries. The numbers are those of the ledger metadata format.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum DigestType {
     Crc32 = 1,
@@ -13,6 +15,7 @@ pub enum DigestType {
 }
 
 impl DigestType {
+    /// Converts a number of the ledger metadata format. Returns `None` for an unknown number.
     pub fn from_number(number: i32) -> Option<DigestType> {
         match number {
             1 => Some(DigestType::Crc32),
@@ -23,7 +26,7 @@ impl DigestType {
         }
     }
 
-    /// The bytes a digest of this type takes in an entry.
+    /// The length of a digest of this type in an entry, in bytes.
     pub fn len_bytes(self) -> usize {
         match self {
             DigestType::Crc32 => 8,
@@ -34,17 +37,18 @@ impl DigestType {
     }
 }
 
-/// What proves to a bookie that the writer, or the one that fences it, knows the ledger's password.
+/// Proves to a bookie that a client that writes or fences a ledger knows the ledger's password.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MasterKey(pub [u8; 20]);
 
 impl MasterKey {
+    /// Derives the key as BookKeeper does: the SHA-1 hash of `ledger` followed by the password.
     pub fn from_password(password: &[u8]) -> MasterKey {
         MasterKey(keyed_sha1(b"ledger", password))
     }
 }
 
-/// A key is as good as the password: it stays out of logs.
+/// Hides the key, which is as sensitive as the password and must stay out of logs.
 impl std::fmt::Debug for MasterKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("MasterKey(..)")
@@ -60,7 +64,7 @@ pub enum Digester {
     Dummy,
 }
 
-/// The digest of one entry, as long as its type says.
+/// The digest of one entry. Its length depends on the digest type.
 #[derive(Clone, Copy)]
 pub struct Digest {
     bytes: [u8; 20],
@@ -68,6 +72,7 @@ pub struct Digest {
 }
 
 impl Digester {
+    /// Creates the digester of a ledger. Only HMAC uses the password.
     pub fn new(digest: DigestType, password: &[u8]) -> Digester {
         match digest {
             DigestType::Crc32 => Digester::Crc32,
@@ -107,8 +112,8 @@ impl Digester {
         }
     }
 
-    /// The digest over `header ++ prefix ++ payload`, given the payload's CRC-32C: with that type of digest the payload is
-    /// not read.
+    /// Computes the digest over `header ++ prefix ++ payload`. `crc` is the payload's CRC-32C, so a CRC-32C digest does
+    /// not read the payload.
     pub(crate) fn digest_of_entry(
         &self,
         header: &[u8],
@@ -139,7 +144,7 @@ impl Digest {
     }
 }
 
-/// A digester knows the key of the ledger: it stays out of logs.
+/// Hides the ledger's HMAC key, which must stay out of logs.
 impl std::fmt::Debug for Digester {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Digester({:?})", self.digest_type())

@@ -1,4 +1,4 @@
-//! An entry's bytes, the same on the wire and on disk.
+//! The format of an entry, which is the same on the wire and on disk.
 //!
 //! | offset | size | field |
 //! |---|---|---|
@@ -14,6 +14,7 @@ use checksum::Shift;
 
 use crate::{DigestType, Digester, EntryId, LedgerId};
 
+/// The length of an [`EntryHeader`] in bytes.
 pub const ENTRY_HEADER_LEN: usize = 32;
 
 /// The longest prefix an [`EntryBuf`] takes beside its header and digest.
@@ -26,13 +27,14 @@ const HEAD_LEN: usize = 128;
 pub struct EntryHeader {
     pub ledger: LedgerId,
     pub entry: EntryId,
-    /// What the writer had confirmed when it sent this entry; it lies before `entry`.
+    /// The writer's LAC when it sent this entry; always lower than `entry`.
     pub last_add_confirmed: EntryId,
     /// The payload bytes of the ledger up to and including this entry.
     pub length: u64,
 }
 
 impl EntryHeader {
+    /// Encodes the header, with big-endian fields.
     pub fn encode(&self) -> [u8; ENTRY_HEADER_LEN] {
         let mut bytes = [0; ENTRY_HEADER_LEN];
         bytes[0..8].copy_from_slice(&self.ledger.0.to_be_bytes());
@@ -42,8 +44,10 @@ impl EntryHeader {
         bytes
     }
 
+    /// Decodes the header at the start of `bytes`.
+    ///
     /// # Errors
-    /// [`EntryError::TooShort`]: fewer than 32 bytes. Nothing else is checked.
+    /// [`EntryError::TooShort`] if there are fewer than 32 bytes. Nothing else is checked.
     pub fn decode(bytes: &[u8]) -> Result<EntryHeader, EntryError> {
         let too_short = EntryError::TooShort { len: bytes.len(), needed: ENTRY_HEADER_LEN };
         let header: &[u8; ENTRY_HEADER_LEN] = bytes.first_chunk().ok_or(too_short)?;
@@ -57,7 +61,7 @@ impl EntryHeader {
     }
 }
 
-/// An entry ready to be written: a small head beside the payload, which stays where it is.
+/// An entry ready to be written: a small head, and a payload that is referenced rather than copied.
 ///
 /// The entry's bytes are `head() ++ payload()`; `crc32c()` is the checksum over all of them.
 #[derive(Clone)]
@@ -71,8 +75,9 @@ pub struct EntryBuf {
 impl EntryBuf {
     /// Builds an entry whose payload, in BookKeeper's sense, is `prefix ++ payload`.
     ///
-    /// `payload_crc` is the CRC-32C of `payload`; whoever passes a wrong one writes an entry that nobody can read. With CRC-32C
-    /// digests the payload is not read. `prefix` is at most [`MAX_PREFIX_LEN`] bytes (asserted: it never comes from outside).
+    /// `payload_crc` must be the CRC-32C of `payload`; a wrong value produces an unreadable entry. With CRC-32C digests
+    /// the payload is not read. `prefix` is at most [`MAX_PREFIX_LEN`] bytes, which is asserted because it never comes
+    /// from a client.
     pub fn new(header: &EntryHeader, digester: &Digester, prefix: &[u8], payload: Bytes, payload_crc: u32) -> EntryBuf {
         assert!(prefix.len() <= MAX_PREFIX_LEN, "prefix of {} bytes, at most {MAX_PREFIX_LEN}", prefix.len());
         let past_payload = Shift::past(payload.len());
@@ -89,22 +94,22 @@ impl EntryBuf {
         EntryBuf { head, head_len: head_len as u8, crc32c, payload }
     }
 
-    /// Takes a whole entry as it came from somewhere else; its digest is not verified.
+    /// Wraps an entry that is already encoded, without verifying its digest.
     ///
     /// # Errors
-    /// [`EntryError::TooShort`]: it does not hold a header.
+    /// [`EntryError::TooShort`] if the bytes do not hold a header.
     pub fn verbatim(entry: Bytes) -> Result<EntryBuf, EntryError> {
         EntryHeader::decode(&entry)?;
         let crc32c = crc32c::crc32c(&entry);
         Ok(EntryBuf { head: [0; HEAD_LEN], head_len: 0, crc32c, payload: entry })
     }
 
-    /// The bytes before the payload: header, digest and prefix; nothing when the entry was taken verbatim.
+    /// The bytes before the payload: header, digest and prefix. Empty for an entry created with [`EntryBuf::verbatim`].
     pub fn head(&self) -> &[u8] {
         &self.head[..usize::from(self.head_len)]
     }
 
-    /// The bytes after the head, not copied so far.
+    /// The bytes after the head, which still refer to the caller's buffer.
     pub fn payload(&self) -> &Bytes {
         &self.payload
     }
@@ -120,18 +125,19 @@ impl EntryBuf {
         usize::from(self.head_len) + self.payload.len()
     }
 
+    /// Decodes the entry's header.
     pub fn header(&self) -> EntryHeader {
         let bytes = if self.head_len == 0 { &self.payload[..] } else { self.head() };
-        EntryHeader::decode(bytes).expect("both constructors saw a header")
+        EntryHeader::decode(bytes).expect("both constructors ensure that there is a header")
     }
 
-    /// Appends the whole entry: the one copy of a payload on its way to the disk.
+    /// Appends the whole entry to `out`. This is the only time that a payload is copied on its way to the disk.
     pub fn write_to(&self, out: &mut impl BufMut) {
         out.put_slice(self.head());
         out.put_slice(&self.payload);
     }
 
-    /// The whole entry in one piece. Copies; not for the hot path.
+    /// Copies the whole entry into one buffer. Not for the hot path.
     pub fn to_bytes(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(self.len());
         self.write_to(&mut bytes);
@@ -145,7 +151,7 @@ impl std::fmt::Debug for EntryBuf {
     }
 }
 
-/// A stored entry, taken apart; its payload is a slice of the bytes it was read into.
+/// A parsed entry. Its payload is a slice of the buffer that the entry was read into.
 #[derive(Clone, Debug)]
 pub struct EntryView {
     pub header: EntryHeader,
@@ -154,10 +160,10 @@ pub struct EntryView {
 }
 
 impl EntryView {
-    /// Takes an entry apart without verifying anything: for bytes whose checksum somebody verified already.
+    /// Parses an entry without verifying it. Use this for bytes whose checksum has already been verified.
     ///
     /// # Errors
-    /// [`EntryError::TooShort`]: no room for a header and a digest.
+    /// [`EntryError::TooShort`] if the bytes are too short for a header and a digest.
     pub fn parse(bytes: Bytes, digest: DigestType) -> Result<EntryView, EntryError> {
         let header = EntryHeader::decode(&bytes)?;
         let needed = ENTRY_HEADER_LEN + digest.len_bytes();
@@ -167,7 +173,7 @@ impl EntryView {
         Ok(EntryView { header, bytes, digest })
     }
 
-    /// Is this the entry that was asked for?
+    /// Checks that this is the requested entry.
     ///
     /// # Errors
     /// [`EntryError::WrongEntry`]
@@ -179,7 +185,7 @@ impl EntryView {
         Err(EntryError::WrongEntry { ledger, entry, found_ledger: found.0, found_entry: found.1 })
     }
 
-    /// Is this what the writer wrote? Passes over the whole entry.
+    /// Verifies the digest, which reads the whole entry.
     ///
     /// # Errors
     /// [`EntryError::WrongDigest`]
@@ -194,7 +200,7 @@ impl EntryView {
         Err(EntryError::WrongDigest { ledger, entry, digest: digester.digest_type() })
     }
 
-    /// All that follows the digest, not copied.
+    /// The bytes after the digest, as a slice without a copy.
     pub fn payload(&self) -> Bytes {
         self.bytes.slice(self.payload_at()..)
     }
@@ -209,7 +215,7 @@ impl EntryView {
     }
 }
 
-/// Why some bytes are not the entry they should be.
+/// Why some bytes are not the expected entry.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum EntryError {
     #[error("entry of {len} bytes is too short: its header and digest alone need {needed}")]

@@ -1,10 +1,12 @@
+//! The ids of ledgers, entries and bookies.
+
 use std::fmt;
 
 /// The id of a ledger; unique in a cluster, never reused, never negative.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LedgerId(pub i64);
 
-/// The place of an entry in its ledger, counted from 0. [`EntryId::NONE`] (-1) stands before the first entry.
+/// The position of an entry in its ledger, counted from 0. [`EntryId::NONE`] (-1) precedes the first entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct EntryId(pub i64);
 
@@ -17,18 +19,19 @@ impl EntryId {
         EntryId(self.0 + 1)
     }
 
-    /// The entry before this one; before entry 0 lies [`EntryId::NONE`].
+    /// The entry before this one. The one before entry 0 is [`EntryId::NONE`].
     #[must_use]
     pub fn previous(self) -> EntryId {
         EntryId(self.0 - 1)
     }
 
+    /// Whether the id is negative, as [`EntryId::NONE`] is.
     pub fn is_none(self) -> bool {
         self.0 < 0
     }
 }
 
-/// The name under which a bookie is registered and stands in ensembles, usually `host:port`.
+/// The name under which a bookie is registered and listed in ensembles, usually `host:port`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BookieId(pub String);
 
@@ -50,16 +53,17 @@ impl fmt::Display for BookieId {
     }
 }
 
-/// Why some text does not name a bookie.
+/// The error for text that is not a valid bookie id.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("`{id}` does not name a bookie: expected letters, digits and the signs - . : _ only, and not `readonly`")]
+#[error("`{id}` does not name a bookie: expected only letters, digits and the characters - . : _ and not the name `readonly`")]
 pub struct BookieIdError {
     id: String,
 }
 
 impl BookieId {
-    /// Checks what an operator or another process gives as an id: letters, digits and `-.:_`, and the signs between `:` and `_`
-    /// in ASCII, which the original lets through as well; never `readonly`, which is a neighbour of the ids in the tree.
+    /// Validates an id from an operator or another process. Allowed are letters, digits, `-.:_`, and the ASCII
+    /// characters between `:` and `_`, which BookKeeper accepts too. `readonly` is not allowed, because a node of that
+    /// name is a sibling of the bookie ids in the metadata tree.
     pub fn parse(id: &str) -> Result<Self, BookieIdError> {
         let is_allowed =
             |byte: u8| byte.is_ascii_alphanumeric() || (b':'..=b'_').contains(&byte) || b".-".contains(&byte);
@@ -69,7 +73,7 @@ impl BookieId {
         Ok(Self(id.to_owned()))
     }
 
-    /// What an id of the form `host:port` says.
+    /// Splits an id of the form `host:port`. Returns `None` for any other id.
     pub fn host_and_port(&self) -> Option<(&str, u16)> {
         let (host, port) = self.0.rsplit_once(':')?;
         (!host.is_empty()).then_some((host, port.parse().ok()?))

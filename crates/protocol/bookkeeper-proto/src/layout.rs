@@ -1,4 +1,5 @@
-//! What a new cluster writes under the ledgers root besides its ledgers, and where.
+//! The nodes under the ledgers root other than ledger metadata: their paths, and the content that cluster
+//! initialization writes.
 
 use std::fmt;
 
@@ -6,13 +7,13 @@ use crate::{BookieId, LedgerId, ledger_path};
 
 /// The root of everything BookKeeper keeps in the metadata store, unless a bookie is configured for another.
 pub const LEDGERS_ROOT: &str = "/ledgers";
-/// Which ledger manager laid the tree out: a bookie configured for another one must refuse to start.
+/// Records which ledger manager laid out the tree. A bookie configured for another one must refuse to start.
 pub const LAYOUT_PATH: &str = "/ledgers/LAYOUT";
-/// The cluster's UUID in 36 ASCII characters: bookies of another cluster delete nothing.
+/// Holds the cluster's UUID in 36 ASCII characters. A bookie of another cluster must not delete any ledger.
 pub const INSTANCE_ID_PATH: &str = "/ledgers/INSTANCEID";
-/// Children: the bookies that take writes.
+/// The parent of the nodes of writable bookies.
 pub const AVAILABLE_PATH: &str = "/ledgers/available";
-/// Children: the bookies that only read.
+/// The parent of the nodes of read-only bookies.
 pub const READ_ONLY_PATH: &str = "/ledgers/available/readonly";
 /// Prefix of the sequential nodes whose numbers become ledger ids below 2^31.
 pub const ID_GENERATOR_PREFIX: &str = "/ledgers/idgen/ID-";
@@ -25,7 +26,8 @@ pub const HIERARCHICAL_LAYOUT: &str = "2\norg.apache.bookkeeper.meta.Hierarchica
 pub struct LedgersRoot(String);
 
 impl LedgersRoot {
-    /// `path` as in the path of a metadata service URI: absolute, not `/` itself; a `/` at its end does not count.
+    /// Takes the path of a metadata service URI, which must be absolute and not `/` itself. A trailing `/` is ignored.
+    /// Returns `None` for an invalid path.
     pub fn new(path: &str) -> Option<Self> {
         let path = path.trim_end_matches('/');
         let parts = path.strip_prefix('/')?;
@@ -46,21 +48,22 @@ impl LedgersRoot {
         format!("{self}/INSTANCEID")
     }
 
-    /// Its children are the cookies of all bookies.
+    /// The parent of the cookies of all bookies.
     pub fn cookies(&self) -> String {
         format!("{self}/cookies")
     }
 
+    /// The node that holds a bookie's [`Cookie`](crate::Cookie).
     pub fn cookie(&self, bookie: &BookieId) -> String {
         format!("{self}/cookies/{bookie}")
     }
 
-    /// Children: the bookies that take writes, and [`LedgersRoot::READ_ONLY`], which is no bookie.
+    /// The parent of the nodes of writable bookies, and of [`LedgersRoot::READ_ONLY`], which is not a bookie.
     pub fn available(&self) -> String {
         format!("{self}/available")
     }
 
-    /// The child of [`LedgersRoot::available`] that is no bookie.
+    /// The child of [`LedgersRoot::available`] that is not a bookie.
     pub const READ_ONLY: &str = "readonly";
 
     /// See [`READ_ONLY_PATH`].
@@ -68,10 +71,12 @@ impl LedgersRoot {
         format!("{self}/available/{}", Self::READ_ONLY)
     }
 
+    /// The node under which a bookie is registered while it is writable.
     pub fn writable_bookie(&self, bookie: &BookieId) -> String {
         format!("{self}/available/{bookie}")
     }
 
+    /// The node under which a bookie is registered while it is read-only.
     pub fn read_only_bookie(&self, bookie: &BookieId) -> String {
         format!("{}/{bookie}", self.read_only())
     }
@@ -99,10 +104,10 @@ impl fmt::Display for LedgersRoot {
     }
 }
 
-/// Where ledgers lie under the root.
+/// BookKeeper's ledger manager type, which determines the paths of ledger metadata under the root.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LedgerManager {
-    /// All directly below the root.
+    /// All ledgers are directly below the root.
     Flat,
     /// The short form below 2^31 - 1, the long form from there on.
     Hierarchical,
@@ -130,11 +135,12 @@ impl LedgerManager {
         }
     }
 
+    /// The inverse of [`LedgerManager::name`].
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|manager| manager.name() == name)
     }
 
-    /// The class that the original's layouts of format 2 name.
+    /// The BookKeeper class that layouts of format 2 name.
     pub fn factory_class(self) -> &'static str {
         match self {
             LedgerManager::Flat => "org.apache.bookkeeper.meta.FlatLedgerManagerFactory",
@@ -177,10 +183,10 @@ impl LedgerManager {
     }
 }
 
-/// Why a layout is not understood. Whoever does not understand it must not touch the ledgers.
+/// Why a layout cannot be parsed. A process that does not understand the layout must not touch the ledgers.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutError {
-    #[error("`{}`: expected the format of the layout, a line feed, and ledger manager and its version", found.escape_debug())]
+    #[error("invalid ledger layout `{}`: expected the format number, a line feed, and the ledger manager with its version", found.escape_debug())]
     Malformed { found: String },
     #[error("the layout has format {found}: expected 1 or 2")]
     UnknownFormat { found: u32 },

@@ -1,7 +1,8 @@
-//! What the metadata store knows about a ledger.
+//! The metadata of a ledger, as stored in the metadata store.
 //!
-//! The bytes start with the line `BookieMetadataFormatVersion\t<n>\n`. Version 3 is written (a length as varint, then a
-//! protobuf message), 1 (lines of text) and 2 (the same message as protobuf text) are read as well.
+//! The bytes start with the line `BookieMetadataFormatVersion\t<n>\n`. Hulse writes version 3 (a varint length, then a
+//! protobuf message), and also reads version 1 (lines of text) and version 2 (the same message in protobuf text
+//! format).
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,30 +11,32 @@ use crate::{BookieId, DigestType, EntryId, ledger_metadata_text};
 
 const VERSION_KEY: &str = "BookieMetadataFormatVersion";
 
-/// The last entry that a version 1 ledger in recovery claims to have.
+/// The last entry id with which version 1 denotes a ledger in recovery.
 const V1_IN_RECOVERY: i64 = -102;
 
-/// A ledger's shape, its bookies, and how far it got.
+/// A ledger's quorums, ensembles and state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LedgerMetadata {
-    /// Bookies that share the ledger's entries; `ensemble_size >= write_quorum >= ack_quorum >= 1`.
+    /// The number of bookies that the ledger's entries are striped over; `ensemble_size >= write_quorum >= ack_quorum
+    /// >= 1`.
     pub ensemble_size: u32,
-    /// Bookies that each entry is sent to.
+    /// The number of bookies that each entry is sent to.
     pub write_quorum: u32,
-    /// Bookies that must hold an entry before it is confirmed.
+    /// The number of bookies that must hold an entry before it is confirmed.
     pub ack_quorum: u32,
     pub state: LedgerState,
-    /// Never empty, in the order of their first entries; the first one starts at entry 0.
+    /// The ledger's ensembles, ordered by first entry. Never empty; the first one starts at entry 0.
     pub segments: Vec<Segment>,
-    /// `None` in version 1, which does not tell.
+    /// The digest type, or `None` in version 1, which does not store it.
     pub digest: Option<DigestType>,
-    /// `None` in version 1, which does not tell.
+    /// The password, or `None` in version 1, which does not store it.
     pub password: Option<Bytes>,
-    /// When the ledger was created, if its creator cared to store it; else the node's own time counts.
+    /// When the ledger was created, if its creator stored that. Otherwise the metadata node's creation time applies.
     pub created_ms: Option<i64>,
-    /// What the owner says about the ledger, in the order it was written.
+    /// The owner's custom metadata, in the order in which it was written.
     pub custom: Vec<(String, Bytes)>,
-    /// Drawn at random by the creator: if "create" failed because the node exists, equal tokens mean "it was me".
+    /// A random number chosen by the creator. If a create fails because the node exists, an equal token shows that the
+    /// node is the creator's own.
     pub creator_token: Option<i64>,
 }
 
@@ -42,9 +45,10 @@ pub struct LedgerMetadata {
 pub enum LedgerState {
     /// A writer may add entries.
     Open,
-    /// Somebody finds out where the ledger ends; the writer can no longer close it or change its ensemble.
+    /// A client is recovering the ledger to find its end. The writer can no longer close it or change its ensemble.
     InRecovery,
-    /// The end: no entry after `last_entry` (-1 for an empty ledger), `length` payload bytes in all. It never changes.
+    /// The ledger ends at `last_entry` (-1 if it is empty) and has `length` payload bytes in total. This state is
+    /// final.
     Closed { last_entry: EntryId, length: u64 },
 }
 
@@ -56,7 +60,7 @@ pub struct Segment {
 }
 
 impl LedgerMetadata {
-    /// The segment an entry lies in.
+    /// The segment that holds the entry.
     pub fn segment_of(&self, entry: EntryId) -> &Segment {
         let after = self.segments.partition_point(|segment| segment.first_entry <= entry);
         &self.segments[after.saturating_sub(1)]
@@ -67,14 +71,14 @@ impl LedgerMetadata {
         self.segments.last().expect("a ledger has at least one segment")
     }
 
-    /// Version 3, byte for byte as the original writes it.
+    /// Encodes version 3, byte for byte as BookKeeper writes it.
     pub fn encode(&self) -> Bytes {
         let mut bytes = format!("{VERSION_KEY}\t3\n").into_bytes();
         LedgerMetadataFormat::from(self).encode_length_delimited(&mut bytes).expect("a vector grows as needed");
         bytes.into()
     }
 
-    /// Reads versions 1, 2 and 3. What it accepts keeps the invariants of the fields.
+    /// Decodes versions 1, 2 and 3. The result satisfies the invariants documented on the fields.
     pub fn decode(bytes: &[u8]) -> Result<LedgerMetadata, LedgerMetadataError> {
         let wrong_start = || LedgerMetadataError::WrongStart { found: bytes.iter().take(40).copied().collect() };
         let line_end = bytes.iter().take(40).position(|&byte| byte == b'\n').ok_or_else(wrong_start)?;
@@ -110,7 +114,7 @@ fn text(bytes: &[u8]) -> Result<&str, LedgerMetadataError> {
     std::str::from_utf8(bytes).map_err(malformed)
 }
 
-/// What readers rely on without looking again.
+/// Checks the invariants that users of the metadata rely on without checking again.
 fn check(metadata: LedgerMetadata) -> Result<LedgerMetadata, LedgerMetadataError> {
     let LedgerMetadata { ensemble_size, write_quorum, ack_quorum, ref segments, .. } = metadata;
     if !(ensemble_size >= write_quorum && write_quorum >= ack_quorum && ack_quorum >= 1) {
@@ -130,8 +134,8 @@ fn check(metadata: LedgerMetadata) -> Result<LedgerMetadata, LedgerMetadataError
     Ok(metadata)
 }
 
-/// Lines: write quorum, ensemble size, length, `first entry \t bookie \t bookie …` per segment; then, unless the ledger is
-/// open, `last entry \t CLOSED`. The ack quorum is the write quorum.
+/// Decodes version 1. Its lines are: write quorum, ensemble size, length, and `first entry \t bookie \t bookie …` for
+/// each segment; then `last entry \t CLOSED`, unless the ledger is open. The ack quorum equals the write quorum.
 fn decode_v1(text: &str) -> Result<LedgerMetadata, LedgerMetadataError> {
     let mut lines = text.lines();
     let mut number = |name: &str| {

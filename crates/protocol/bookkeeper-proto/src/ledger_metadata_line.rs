@@ -1,4 +1,4 @@
-//! The metadata of a ledger as tools show them: one line, in the original's order and names.
+//! Formats ledger metadata as one line for tools, with BookKeeper's field names and order.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -6,12 +6,13 @@ use base64::prelude::BASE64_STANDARD;
 use crate::{BookieId, DigestType, LedgerMetadata, LedgerState};
 
 impl LedgerMetadata {
-    /// With all fields. `format_version`: of the bytes that they were read from.
+    /// Formats all fields, including the password. `format_version` is the version of the bytes that the metadata was
+    /// decoded from.
     pub fn whole_line(&self, format_version: &str) -> String {
         self.line(format_version, base64)
     }
 
-    /// Without the password, and with the version that is written today.
+    /// Formats the metadata with the password omitted, and with the format version that Hulse writes.
     pub fn public_line(&self) -> String {
         self.line("3", |_| "OMITTED".to_owned())
     }
@@ -52,7 +53,7 @@ impl LedgerMetadata {
     }
 }
 
-/// The names of the original's client, in which HMAC is MAC.
+/// The digest names of BookKeeper's client, which calls HMAC `MAC`.
 fn digest_name(digest: DigestType) -> &'static str {
     match digest {
         DigestType::Crc32 => "CRC32",

@@ -1,7 +1,8 @@
-//! Where a ledger's metadata lies under the ledgers root, and back.
+//! Converts between a ledger id and the path of its metadata under the ledgers root.
 //!
-//! Ids below 2^31 - 1 have the short form, the digits of `%010d` split 2-4-4; others the long one, `%019d` split
-//! 3-4-4-4-4. The last part bears an `L`: `00/0001/L2345`, `000/0000/0050/0000/L0000` for 5 000 000 000.
+//! Ids below 2^31 - 1 use the short form: the digits of `%010d`, split 2-4-4. Other ids use the long form: `%019d`,
+//! split 3-4-4-4-4. The last component is prefixed with `L`, as in `00/0001/L2345`, or `000/0000/0050/0000/L0000` for 5
+//! 000 000 000.
 
 use crate::LedgerId;
 use crate::layout::LEDGERS_ROOT;
@@ -12,18 +13,18 @@ const LONG: [usize; 5] = [3, 4, 4, 4, 4];
 /// The first id with a long path.
 const FIRST_LONG: i64 = i32::MAX as i64;
 
-/// The path of a ledger's metadata under the usual root. Ids are never negative (asserted).
+/// The path of a ledger's metadata under the default root. Panics if the id is negative.
 pub fn ledger_path(ledger: LedgerId) -> String {
     format!("{LEDGERS_ROOT}{}", below_root(ledger))
 }
 
-/// The same without the root, with its first slash.
+/// The path of a ledger's metadata relative to the root, with a leading slash.
 pub(crate) fn below_root(ledger: LedgerId) -> String {
     form(ledger, if ledger.0 < FIRST_LONG { &SHORT } else { &LONG })
 }
 
-/// Where a ledger's metadata may lie below the root, with the first slash: the usual place first, then the long form of a
-/// short id, which clusters with the manager `longhierarchical` use.
+/// The paths at which a ledger's metadata may be, relative to the root and with a leading slash: first the usual path,
+/// then the long form of a short id, which clusters with the `longhierarchical` ledger manager use.
 pub fn possible_below_root(ledger: LedgerId) -> impl Iterator<Item = String> {
     let other = (ledger.0 < FIRST_LONG).then(|| form(ledger, &LONG));
     std::iter::once(below_root(ledger)).chain(other)
@@ -46,8 +47,7 @@ fn form(ledger: LedgerId, parts: &[usize]) -> String {
     path
 }
 
-/// The ledger whose metadata lies at `path`, or `None` for any other node. The inverse of [`ledger_path`]: a short id in
-/// long form is no ledger path.
+/// The inverse of [`ledger_path`]. Returns `None` for any other node, including a short id in long form.
 pub fn parse_ledger_path(path: &str) -> Option<LedgerId> {
     let ledger = parse_below_root(path.strip_prefix(LEDGERS_ROOT)?)?;
     (ledger_path(ledger) == path).then_some(ledger)
@@ -69,7 +69,7 @@ pub(crate) fn parse_below_root(path: &str) -> Option<LedgerId> {
     possible_below_root(ledger).any(|possible| possible == path).then_some(ledger)
 }
 
-/// How far below the root ledgers lie under a child of that name.
+/// The kind of a child of the root, which determines how deep the ledgers under it are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RootChild {
     /// Two digits: short ids, one directory between this and the leaves.
@@ -81,6 +81,7 @@ pub enum RootChild {
 }
 
 impl RootChild {
+    /// Classifies a child of the root by its name.
     pub fn of(name: &str) -> RootChild {
         match (name.len(), name.bytes().all(|digit| digit.is_ascii_digit())) {
             (2, true) => RootChild::Short,
@@ -89,7 +90,7 @@ impl RootChild {
         }
     }
 
-    /// The directories between this child and the `L` leaves.
+    /// The number of directory levels between this child and the `L` leaves.
     pub fn directories_below(self) -> usize {
         match self {
             RootChild::Short => SHORT.len() - 2,

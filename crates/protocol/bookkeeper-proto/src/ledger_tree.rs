@@ -1,12 +1,12 @@
-//! How all ledgers under a root are found: which nodes to list, and what their children are.
+//! Finds all ledgers under a root: decides which nodes to list, and interprets their children.
 
 use crate::LedgerId;
 use crate::ledger_path::{self, RootChild};
 
-/// A walk over the tree of ledgers, for whoever can list the children of a node.
+/// A walk over the tree of ledgers. The caller lists the children of each node.
 ///
-/// It looks for short and long paths alike, whatever the cluster's layout says: a cluster may hold both. Anything that is
-/// neither is an error, because a listing that leaves out what it does not understand would make ledgers look deleted.
+/// The walk looks for both short and long paths, whatever the cluster's layout says, because a cluster may hold both.
+/// Any other node is an error: a listing that skipped what it does not understand would make ledgers look deleted.
 #[derive(Debug)]
 pub struct LedgerTreeWalk {
     root: String,
@@ -16,12 +16,12 @@ pub struct LedgerTreeWalk {
     ledgers: Vec<LedgerId>,
 }
 
-/// Which ledgers are where they should be.
+/// Which ledger paths the walk accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Accepted {
-    /// Those whose path has the form of their id: what a client of the hierarchical layout finds again.
+    /// Only paths in the form that matches the id, which is where a client of the hierarchical layout looks.
     UsualPaths,
-    /// Short ids in the long form, too.
+    /// Also short ids in the long form.
     PossiblePaths,
 }
 
@@ -31,33 +31,33 @@ enum Below {
     Directories(usize),
 }
 
-/// A node where only directories and ledgers of known layouts should be.
+/// An unknown node where only directories and ledgers of known layouts should be.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("`{path}` is not the name of a ledger's node: refusing to take the listing for complete")]
+#[error("unexpected node `{path}` in the ledger metadata tree: refusing to treat the list of ledgers as complete")]
 pub struct UnexpectedNode {
     pub path: String,
 }
 
 impl LedgerTreeWalk {
-    /// `root`: without a slash at its end.
+    /// Starts a walk at `root`, which must not have a trailing slash.
     pub fn new(root: &str, accepted: Accepted) -> Self {
         Self { root: root.to_owned(), accepted, waiting: vec![(root.to_owned(), Below::Root)], ledgers: Vec::new() }
     }
 
-    /// The next node whose children are wanted; `None` at the end.
+    /// The next node whose children must be listed, or `None` when the walk is complete.
     pub fn next_directory(&self) -> Option<&str> {
         self.waiting.last().map(|(path, _)| path.as_str())
     }
 
-    /// The children of [`LedgerTreeWalk::next_directory`]. Directories vanish with their last ledger while one walks, so a
-    /// directory without children is no error.
+    /// Takes the children of [`LedgerTreeWalk::next_directory`]. A directory without children is not an error, because
+    /// directories vanish with their last ledger during the walk.
     pub fn listed(&mut self, children: &[String]) -> Result<(), UnexpectedNode> {
-        let (directory, below) = self.waiting.pop().expect("called for a directory that was asked for");
+        let (directory, below) = self.waiting.pop().expect("`listed` is called only after `next_directory` returned a path");
         for name in children {
             let path = format!("{directory}/{name}");
             match below {
                 Below::Root => match RootChild::of(name) {
-                    // A ledger of the flat layout: nobody here would ever find it.
+                    // A ledger of the flat layout, which Hulse would never find.
                     RootChild::Special if is_leaf(name) => return Err(UnexpectedNode { path }),
                     RootChild::Special => {}
                     kind @ (RootChild::Short | RootChild::Long) => {

@@ -1,13 +1,22 @@
-//! The formats of Apache BookKeeper: what an entry, a ledger's metadata and a ledger's path look like, and the words in
-//! which a bookie and its clients speak to each other.
+//! The wire and storage formats of Apache BookKeeper, and the request and error types that a bookie and its clients
+//! share.
 //!
-//! Lives here: entry header and digests ([`entry`]), the add operation and a bookie's errors ([`op`]), ledger metadata in
-//! all three versions ([`ledger_metadata`]), the tree under `/ledgers` ([`ledger_path`], [`layout`]), what a bookie says about
-//! itself there ([`cookie`], [`service_info`]), what auto-recovery keeps there ([`under_replication`]), and the wire protocol in both
-//! versions ([`wire`]).
-//! Must never know: sockets, files, clocks, metadata stores; nothing here does I/O.
-//! Read first: [`EntryBuf`], [`EntryView`], [`AddOp`], [`BookieError`], [`LedgerMetadata`].
-//! Tests: `tests/golden.rs` (bytes written by BookKeeper 4.17.1), `tests/properties.rs`, `fuzz/`.
+//! This crate contains the entry header and digests ([`entry`]), the add operation and a bookie's errors ([`op`]),
+//! ledger metadata in all three versions ([`ledger_metadata`]), the metadata tree under `/ledgers` ([`ledger_path`],
+//! [`layout`]), a bookie's own nodes in that tree ([`cookie`], [`service_info`]), the nodes of auto-recovery
+//! ([`under_replication`]), and both versions of the wire protocol ([`wire`]). It does no I/O and must not depend on
+//! sockets, files, clocks or metadata stores.
+//!
+//! Read [`EntryBuf`], [`EntryView`], [`AddOp`], [`BookieError`] and [`LedgerMetadata`] first. `tests/golden.rs` and
+//! `tests/wire_golden.rs` check bytes written by BookKeeper 4.17.1. Property tests are in `tests/properties.rs` and
+//! `tests/wire_properties.rs`, and fuzz targets in `fuzz/`.
+//!
+//! **Invariant:** [`BookieError::NoEntry`] and [`BookieError::NoLedger`] are proofs of absence. Corruption, loss and
+//! doubt have their own errors.
+//!
+//! - To change the messages between a bookie and its clients, start in `wire/message.rs`, then `wire/v2.rs`,
+//!   `wire/v3.rs` and `proto/BookieProtocol.proto`.
+//! - To change the paths or content of auto-recovery's nodes, start in `under_replication.rs`.
 
 pub mod cookie;
 pub mod entry;

@@ -1,4 +1,4 @@
-//! What is asked of a bookie and what it answers, without saying how either travels.
+//! The requests to a bookie and its responses, independent of the transport.
 
 use std::sync::Arc;
 
@@ -12,21 +12,22 @@ pub struct AddOp {
     pub ledger: LedgerId,
     pub entry: EntryId,
     pub key: MasterKey,
-    /// Written by a ledger's recovery, therefore accepted although the ledger is fenced.
+    /// Whether ledger recovery writes the entry, which is then accepted although the ledger is fenced.
     pub recovery: bool,
     pub bytes: EntryBuf,
-    /// Comes back in [`AddDone`]; the bookie does not look at it.
+    /// An opaque tag that the bookie returns in [`AddDone`].
     pub owner: u64,
-    /// The same: which of the bookies of its ledger the entry was sent to.
+    /// The ensemble slot that the entry was sent to. The bookie only returns it in [`AddDone`].
     pub seat: Seat,
 }
 
-/// A bookie's turn in the ensemble of a ledger that is being written, counted from 0 in the order in which they came. One that
-/// takes over a place has another seat than the one before it, so that late answers are not taken for its own.
+/// Identifies one bookie's membership in the ensemble of a ledger that is being written, counted from 0 in the order of
+/// joining. A replacement bookie gets a new id, so that late responses from its predecessor are not mistaken for its
+/// own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Seat(pub u32);
 
-/// The end of an [`AddOp`].
+/// The result of an [`AddOp`].
 #[derive(Clone, Debug)]
 pub struct AddDone {
     pub ledger: LedgerId,
@@ -37,14 +38,14 @@ pub struct AddDone {
     pub result: Result<Bytes, BookieError>,
 }
 
-/// Takes the ends of the adds that were posted with it: one call per commit.
+/// Receives the results of the adds that were posted with it, in one call per commit.
 ///
-/// Called on the bookie's thread, so it must not block: it puts the batch into somebody's mailbox.
+/// It is called on the bookie's thread and must not block. Implementations put the batch into a mailbox.
 pub trait AddSink: Send + Sync {
     fn added(&self, done: Vec<AddDone>);
 }
 
-/// What a bookie answers to a fence request, when the fence is durable.
+/// A bookie's response to a fence request, sent once the fence is durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fenced {
     /// The highest LAC the bookie knows: explicit, or from the headers of its entries.
@@ -53,10 +54,10 @@ pub struct Fenced {
     pub last_entry: Option<Bytes>,
 }
 
-/// Why a bookie did not do what it was asked for.
+/// Why a bookie did not carry out a request.
 ///
-/// [`BookieError::remedy`] tells the caller what to do next. `NoLedger` and `NoEntry` are proofs of absence: ledger recovery
-/// closes a ledger on their word, so a bookie that is not certain answers with one of the others.
+/// [`BookieError::remedy`] tells the caller what to do next. `NoLedger` and `NoEntry` are proofs of absence: ledger
+/// recovery relies on them to close a ledger, so a bookie that is not certain returns one of the other errors.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BookieError {
     /// This bookie has never held an entry of the ledger.
@@ -65,11 +66,11 @@ pub enum BookieError {
     /// This bookie has never acknowledged the entry.
     #[error("no entry {entry} in ledger {ledger}")]
     NoEntry { ledger: LedgerId, entry: EntryId },
-    #[error("ledger {ledger} is fenced: somebody recovers or has recovered it")]
+    #[error("ledger {ledger} is fenced: another client is recovering it or has recovered it")]
     Fenced { ledger: LedgerId },
     #[error("wrong master key for ledger {ledger}")]
     Unauthorized { ledger: LedgerId },
-    /// The bookie takes no writes now, usually because its disk is full. The add was not written.
+    /// The bookie currently accepts no writes, usually because its disk is full. The add was not written.
     #[error("bookie is read-only ({reason}), cannot write to ledger {ledger}")]
     ReadOnly { ledger: LedgerId, reason: Arc<str> },
     /// A queue is full. The add was not written.
@@ -77,42 +78,45 @@ pub enum BookieError {
     TooManyRequests { ledger: LedgerId },
     #[error("entry {entry} of {len} bytes in ledger {ledger} is too large: at most {max} bytes")]
     TooLarge { ledger: LedgerId, entry: EntryId, len: usize, max: usize },
-    /// The request contradicts itself or names what cannot exist; nothing was done.
+    /// The request is inconsistent or refers to something that cannot exist. Nothing was done.
     #[error("bad request for ledger {ledger}: {detail}")]
     BadRequest { ledger: LedgerId, detail: Arc<str> },
-    /// The bookie acknowledged this entry once, and its bytes are no longer what was written.
-    #[error("entry {entry} of ledger {ledger} is damaged at offset {offset} of {file}: {detail}")]
+    /// The bookie once acknowledged this entry, but its bytes are now corrupt.
+    #[error("entry {entry} of ledger {ledger} is corrupt at offset {offset} of {file}: {detail}")]
     Damaged { ledger: LedgerId, entry: EntryId, file: Arc<str>, offset: u64, detail: Arc<str> },
-    /// Nothing is known of the entry, but it may have been written where the log is damaged, behind all that is left of the ledger.
-    #[error("entry {entry} of ledger {ledger} may have been in {file}, which is damaged at offset {offset}")]
+    /// The entry is not known, but it may have been in a corrupt range of the log after the ledger's last surviving
+    /// entry.
+    #[error("entry {entry} of ledger {ledger} may have been in {file}, which is corrupt at offset {offset}")]
     InDoubt { ledger: LedgerId, entry: EntryId, file: Arc<str>, offset: u64 },
-    /// The bookie lost what it knew about the ledger (a folder, a segment): absence proves nothing.
+    /// The bookie has lost its records of the ledger, for example with a directory or a segment, so their absence
+    /// proves nothing.
     #[error("state of ledger {ledger} is unknown: {detail}")]
     UnknownLedgerState { ledger: LedgerId, detail: Arc<str> },
     #[error("cannot read ledger {ledger} from {file}: {detail}")]
     ReadFailed { ledger: LedgerId, file: Arc<str>, detail: Arc<str> },
-    /// What was asked for may or may not be on the disk, and may or may not survive a restart.
+    /// The write may or may not be on disk, and may or may not survive a restart.
     #[error("cannot write to ledger {ledger} in {file}: {detail}")]
     WriteFailed { ledger: LedgerId, file: Arc<str>, detail: Arc<str> },
-    /// The bookie stopped, or the way to it broke, before it answered.
-    #[error("bookie went away before it answered a request for ledger {ledger}")]
+    /// The bookie stopped, or the connection to it broke, before it responded.
+    #[error("bookie stopped or disconnected before it answered a request for ledger {ledger}")]
     Gone { ledger: LedgerId },
 }
 
 /// What a caller should do about an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Remedy {
-    /// The same bookie may do it later.
+    /// The request may succeed on the same bookie later.
     RetryHere,
-    /// Another bookie, or the ledger's new owner, may do it.
+    /// The request may succeed on another bookie, or through the ledger's new owner.
     RetryElsewhere,
-    /// Nobody will do it.
+    /// The request will not succeed anywhere.
     GiveUp,
-    /// It may have been done: only ledger recovery can tell.
+    /// The request may have taken effect. Only ledger recovery can determine that.
     OutcomeUnknown,
 }
 
 impl BookieError {
+    /// Classifies the error by what the caller should do next.
     pub fn remedy(&self) -> Remedy {
         match self {
             BookieError::TooManyRequests { .. } => Remedy::RetryHere,
@@ -131,12 +135,13 @@ impl BookieError {
         }
     }
 
-    /// Whether the bookie has lost the entry, or may have, and will never know better.
+    /// Whether the bookie has lost the entry, or may have lost it, so that retrying there will never help.
     pub fn is_loss(&self) -> bool {
         matches!(self, BookieError::Damaged { .. } | BookieError::InDoubt { .. })
     }
 
-    /// Does this answer prove that the bookie does not hold the entry? Anything else counts as "may be there".
+    /// Whether this error proves that the bookie does not hold the entry. After any other error, the entry may be
+    /// there.
     pub fn proves_absence(&self) -> bool {
         matches!(self, BookieError::NoLedger { .. } | BookieError::NoEntry { .. })
     }

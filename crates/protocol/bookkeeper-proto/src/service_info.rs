@@ -1,4 +1,4 @@
-//! What a bookie tells about its doors: the value of the node under which it is registered.
+//! The endpoints that a bookie advertises in the value of its registration node.
 
 use std::collections::BTreeMap;
 
@@ -6,28 +6,28 @@ use prost::Message;
 
 use crate::BookieId;
 
-/// The protocol of the endpoint that clients of ledgers connect to.
+/// The protocol of the endpoint that ledger clients connect to.
 pub const BOOKIE_RPC: &str = "bookie-rpc";
 
-/// The doors of a bookie, and what else it says about itself.
+/// The endpoints and properties that a bookie advertises.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ServiceInfo {
     pub endpoints: Vec<Endpoint>,
     pub properties: BTreeMap<String, String>,
 }
 
-/// One door.
+/// One listener of a bookie.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Endpoint {
-    /// Names it among the bookie's endpoints: the original uses `bookie` and `httpserver`.
+    /// The name of the endpoint within the bookie. BookKeeper uses `bookie` and `httpserver`.
     pub id: String,
     pub host: String,
     pub port: u16,
     /// `bookie-rpc`, `http` or `https`.
     pub protocol: String,
-    /// Ways to authenticate, by name.
+    /// The names of the supported authentication methods.
     pub auth: Vec<String>,
-    /// For example `tls`.
+    /// The supported protocol extensions, for example `tls`.
     pub extensions: Vec<String>,
 }
 
@@ -41,12 +41,13 @@ pub enum ServiceInfoError {
 }
 
 impl ServiceInfo {
-    /// Byte for byte as the original writes it.
+    /// Encodes the info byte for byte as BookKeeper writes it.
     pub fn encode(&self) -> Vec<u8> {
         ServiceInfoFormat::from(self).encode_to_vec()
     }
 
-    /// `None` for an empty value: a bookie too old to tell more than its id.
+    /// Decodes a registration node. Returns `None` for an empty value, which old bookies that advertise only their id
+    /// write.
     pub fn decode(bytes: &[u8]) -> Result<Option<ServiceInfo>, ServiceInfoError> {
         if bytes.is_empty() {
             return Ok(None);
@@ -56,9 +57,10 @@ impl ServiceInfo {
         ServiceInfo::try_from(format).map(Some)
     }
 
-    /// Where a bookie's clients connect to, from the value of its node: its endpoint for them, or what its id says.
+    /// Returns the address that a bookie's clients connect to, given the value of its registration node: its
+    /// `bookie-rpc` endpoint or, if the value is empty, the host and port in its id.
     ///
-    /// `None` if neither names a host and a port.
+    /// Returns `None` if that yields no host and port.
     pub fn address(bookie: &BookieId, value: &[u8]) -> Result<Option<(String, u16)>, ServiceInfoError> {
         Ok(match ServiceInfo::decode(value)? {
             Some(info) => info

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 
-/// Why some text is not such a message.
+/// Why some text is not a valid message in protobuf text format.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{reason}")]
 pub(crate) struct TextError {
@@ -15,7 +15,7 @@ fn wrong(reason: impl ToString) -> TextError {
     TextError { reason: reason.to_string() }
 }
 
-/// Appends `name: "value"` and a line feed; what is not printable ASCII is escaped, byte by byte.
+/// Appends `name: "value"` and a line feed. Bytes that are not printable ASCII are escaped.
 pub(crate) fn write_string(text: &mut String, name: &str, value: &str) {
     let _ = write!(text, "{name}: \"");
     for byte in value.bytes() {
@@ -33,7 +33,7 @@ pub(crate) fn write_string(text: &mut String, name: &str, value: &str) {
     text.push_str("\"\n");
 }
 
-/// Takes a message apart, field by field.
+/// Parses a message field by field.
 pub(crate) struct Reader<'a> {
     rest: &'a str,
 }
@@ -52,7 +52,7 @@ impl<'a> Reader<'a> {
         self.word().map(Some)
     }
 
-    /// The next field's name, or `None` at the closing brace, which is taken.
+    /// The next field's name, or `None` at the closing brace, which is consumed.
     pub(crate) fn field_inside(&mut self) -> Result<Option<&'a str>, TextError> {
         self.skip_blank();
         if self.take('}') {
@@ -83,7 +83,8 @@ impl<'a> Reader<'a> {
         String::from_utf8(self.string()?.into()).map_err(wrong)
     }
 
-    /// A quoted string; protobuf writes what is not printable ASCII as `\n`, `\"`, … or in three octal digits.
+    /// Parses a quoted string. Protobuf escapes bytes that are not printable ASCII as `\n`, `\"` and so on, or as three
+    /// octal digits.
     pub(crate) fn string(&mut self) -> Result<Bytes, TextError> {
         self.colon()?;
         let quote = if self.take('"') {
@@ -96,7 +97,7 @@ impl<'a> Reader<'a> {
         let mut bytes = Vec::new();
         let mut chars = self.rest.chars();
         loop {
-            match chars.next().ok_or_else(|| wrong("a string does not end"))? {
+            match chars.next().ok_or_else(|| wrong("unterminated string"))? {
                 end if end == quote => break,
                 '\\' => bytes.push(escaped(&mut chars)?),
                 plain => bytes.extend_from_slice(plain.encode_utf8(&mut [0; 4]).as_bytes()),
@@ -136,7 +137,7 @@ impl<'a> Reader<'a> {
         rest.is_some()
     }
 
-    /// Also comments, which reach from `#` to the end of their line.
+    /// Skips whitespace, separators, and comments from `#` to the end of the line.
     fn skip_blank(&mut self) {
         loop {
             self.rest = self.rest.trim_start_matches(|c: char| c.is_ascii_whitespace() || matches!(c, ',' | ';'));
@@ -161,7 +162,7 @@ fn escaped(chars: &mut std::str::Chars<'_>) -> Result<u8, TextError> {
         }
         u8::try_from(value).map_err(|_| wrong("an escaped byte is above 255"))
     };
-    match chars.next().ok_or_else(|| wrong("a string does not end"))? {
+    match chars.next().ok_or_else(|| wrong("unterminated string"))? {
         'n' => Ok(b'\n'),
         'r' => Ok(b'\r'),
         't' => Ok(b'\t'),

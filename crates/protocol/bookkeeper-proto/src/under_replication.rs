@@ -1,7 +1,7 @@
-//! What auto-recovery keeps under the ledgers root: paths and bytes.
+//! The paths and content of auto-recovery's nodes under the ledgers root.
 //!
-//! Java and Rust daemons share these nodes. All are protobuf in text form, but for the times of the last checks, which are
-//! protobuf in binary form, and the delay, which is a number in ASCII.
+//! BookKeeper's and Hulse's daemons share these nodes. All are in protobuf text format, except the times of the last
+//! checks, which are binary protobuf, and the recovery delay, which is a number in ASCII.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use crate::{LedgerId, LedgersRoot};
 /// The content of [`UnderReplicationPaths::layout`].
 pub const UNDER_REPLICATION_LAYOUT: &str = "type: \"BASIC\"\nversion: 1\n";
 
-/// Where everything lies.
+/// The paths of auto-recovery's nodes.
 ///
 /// ```text
 /// <root>/underreplication/LAYOUT
@@ -31,16 +31,17 @@ impl UnderReplicationPaths {
         &self.0
     }
 
+    /// The node that holds [`UNDER_REPLICATION_LAYOUT`].
     pub fn layout(&self) -> String {
         format!("{}/LAYOUT", self.0)
     }
 
-    /// The directory of all marks.
+    /// The root of all under-replication markers.
     pub fn ledgers(&self) -> String {
         format!("{}/ledgers", self.0)
     }
 
-    /// The mark of a ledger that lacks replicas: see [`UnderReplicated`].
+    /// The under-replication marker of a ledger; see [`UnderReplicated`].
     pub fn ledger(&self, ledger: LedgerId) -> String {
         let LedgerId(id) = ledger;
         let part = |shift: u32| (id >> shift) & 0xffff;
@@ -48,7 +49,7 @@ impl UnderReplicationPaths {
         format!("{}/ledgers/{directory}/urL{id:010}", self.0)
     }
 
-    /// The ledger whose mark a directory is for: see [`UnderReplicationPaths::ledger`].
+    /// Returns the ledger whose marker belongs in this directory; see [`UnderReplicationPaths::ledger`].
     pub fn parse_directory(&self, path: &str) -> Option<LedgerId> {
         let parts = path.strip_prefix(&self.0)?.strip_prefix("/ledgers/")?;
         let is_part = |part: &str| part.len() == 4 && part.bytes().all(|digit| digit.is_ascii_hexdigit());
@@ -58,82 +59,84 @@ impl UnderReplicationPaths {
         i64::from_str_radix(&parts.replace('/', ""), 16).ok().map(LedgerId)
     }
 
-    /// The ledger that the name of a mark or a lock stands for.
+    /// Returns the ledger that the node name of a marker or a lock refers to.
     pub fn parse_name(name: &str) -> Option<LedgerId> {
         let digits = name.strip_prefix("urL")?;
         digits.parse().ok().filter(|id| *id >= 0).map(LedgerId)
     }
 
+    /// The parent of all replication locks.
     pub fn locks(&self) -> String {
         format!("{}/locks", self.0)
     }
 
-    /// Held by whoever replicates the ledger at the moment; names its host.
+    /// The lock held by the replication worker that is currently replicating the ledger. It names the worker's host.
     pub fn lock(&self, ledger: LedgerId) -> String {
         format!("{}/locks/urL{:010}", self.0, ledger.0)
     }
 
-    /// Its existence stops auto-recovery in the whole cluster.
+    /// The node whose existence disables auto-recovery in the whole cluster.
     pub fn disable(&self) -> String {
         format!("{}/disable", self.0)
     }
 
-    /// How long a bookie may be gone before its ledgers are marked: seconds in ASCII. Writing the same value again asks for an
-    /// audit at once.
+    /// The node that holds how long a bookie may be gone before its ledgers are marked under-replicated, as seconds in
+    /// ASCII. Writing the same value again triggers an immediate audit.
     pub fn lost_bookie_recovery_delay(&self) -> String {
         format!("{}/lostBookieRecoveryDelay", self.0)
     }
 
-    /// Names the auditor; children: the candidates, of which the one with the lowest number is the auditor.
+    /// The node that names the auditor. Its children are the candidates, and the one with the lowest number is the
+    /// auditor.
     pub fn election(&self) -> String {
         format!("{}/auditorelection", self.0)
     }
 
-    /// The beginning of a candidate's path; a number follows.
+    /// The prefix of a candidate's path, to which a sequence number is appended.
     pub fn candidate(&self) -> String {
         format!("{}/auditorelection/V_", self.0)
     }
 
-    /// The auditor, where a Pulsar distribution runs auto-recovery on a `metadata-store:` address.
+    /// The node that names the auditor when a Pulsar distribution runs auto-recovery with a `metadata-store:` URI.
     pub fn leader(&self) -> String {
         format!("{}/leader", self.0)
     }
 
-    /// When all ledgers were last checked: see [`encode_check_time`].
+    /// The node with the time of the last check of all ledgers; see [`encode_check_time`].
     pub fn check_all_ledgers_time(&self) -> String {
         format!("{}/checkallledgersctime", self.0)
     }
 
-    /// When it was last looked at how far apart the bookies of all ledgers stand.
+    /// The node with the time of the last placement policy check.
     pub fn placement_check_time(&self) -> String {
         format!("{}/placementpolicycheckctime", self.0)
     }
 
-    /// When all entries of all ledgers were last counted.
+    /// The node with the time of the last replicas check, which counts all entries of all ledgers.
     pub fn replicas_check_time(&self) -> String {
         format!("{}/replicascheckctime", self.0)
     }
 }
 
-/// The mark of a ledger some of whose entries lack replicas.
+/// The under-replication marker of a ledger in which some entries lack replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UnderReplicated {
-    /// The bookies that should hold them and do not.
+    /// The bookies that should hold replicas but do not.
     pub missing: Vec<String>,
-    /// When it was noticed, in milliseconds since 1970, if the marker cared to say so.
+    /// When the under-replication was detected, in milliseconds since the Unix epoch, if that was recorded.
     pub noticed_ms: Option<i64>,
 }
 
-/// Why some bytes are not what auto-recovery keeps.
+/// Why the content of an auto-recovery node cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum UnderReplicationError {
-    #[error("it is not text: expected protobuf's text form")]
+    #[error("the node is not valid UTF-8: expected protobuf text format")]
     NotText,
     #[error("{0}")]
     Malformed(String),
     #[error("unknown field `{0}`")]
     UnknownField(String),
-    #[error("it is not a time of a check")]
+    #[error("the node does not hold a valid check timestamp")]
     NotATime,
 }
 
@@ -144,6 +147,7 @@ impl From<TextError> for UnderReplicationError {
 }
 
 impl UnderReplicated {
+    /// Encodes the marker in protobuf text format, as BookKeeper writes it.
     pub fn encode(&self) -> Bytes {
         let mut text = String::new();
         for bookie in &self.missing {
@@ -155,6 +159,7 @@ impl UnderReplicated {
         text.into()
     }
 
+    /// Decodes a marker from protobuf text format. Unknown fields are an error.
     pub fn decode(bytes: &[u8]) -> Result<Self, UnderReplicationError> {
         let mut found = UnderReplicated::default();
         let mut reader = Reader::new(text(bytes)?);
@@ -169,16 +174,17 @@ impl UnderReplicated {
     }
 }
 
-/// What a candidate and the election's own node hold: the id of an auditor.
+/// Encodes the content of a candidate's node or the election node: the id of an auditor.
 pub fn encode_holder(name: &str) -> Bytes {
     let mut text = String::new();
     write_string(&mut text, "bookieId", name);
     text.into()
 }
 
-/// What a lock holds: the host of a worker, as in [`encode_holder`], and what tells this worker from all others.
+/// Encodes the content of a lock: the worker's host, as in [`encode_holder`], and a token that distinguishes the worker
+/// from all others.
 ///
-/// The token is a comment of protobuf's text form, so that the original reads such a lock as one of its own.
+/// The token is a comment in protobuf text format, so that BookKeeper reads such a lock like one of its own.
 pub fn encode_lock(host: &str, token: u64) -> Bytes {
     let mut text = String::new();
     write_string(&mut text, "bookieId", host);
@@ -186,13 +192,14 @@ pub fn encode_lock(host: &str, token: u64) -> Bytes {
     text.into()
 }
 
-/// The token in a lock; `None`: it is the original's, which has none.
+/// Returns the token in a lock, or `None` for a lock written by BookKeeper, which has none.
 pub fn lock_token(bytes: &[u8]) -> Option<u64> {
     let comment = text(bytes).ok()?.lines().find_map(|line| line.strip_prefix("# "))?;
     u64::from_str_radix(comment, 16).ok()
 }
 
-/// The name in a lock, a candidate or the election's node; `None` if there is none, as in the election's node before the first vote.
+/// Returns the name in a lock, a candidate's node or the election node. Returns `None` if there is none, as in the
+/// election node before the first vote.
 pub fn decode_holder(bytes: &[u8]) -> Result<Option<String>, UnderReplicationError> {
     let mut reader = Reader::new(text(bytes)?);
     let mut found = None;
@@ -205,13 +212,14 @@ pub fn decode_holder(bytes: &[u8]) -> Result<Option<String>, UnderReplicationErr
     Ok(found)
 }
 
-/// When a check ended, in milliseconds since 1970: a protobuf message whose only field has number 1.
+/// Encodes the time at which a check ended, in milliseconds since the Unix epoch, as field 1 of a protobuf message.
 pub fn encode_check_time(ms: u64) -> Bytes {
     let mut bytes = vec![0x08];
     prost::encoding::encode_varint(ms, &mut bytes);
     bytes.into()
 }
 
+/// The inverse of [`encode_check_time`].
 pub fn decode_check_time(bytes: &[u8]) -> Result<u64, UnderReplicationError> {
     match bytes {
         [0x08, rest @ ..] => {

@@ -1,4 +1,4 @@
-//! Bytes of BookKeeper 4.17.1: see `golden/README.md`.
+//! Golden tests with bytes written by BookKeeper 4.17.1; see `golden/README.md`.
 #![expect(clippy::unwrap_used, reason = "tests; the lint does not see that helpers of tests are tests")]
 
 use bookkeeper_proto::cookie::CookieError;
@@ -55,7 +55,7 @@ fn check_entry(
         let mut damaged = golden.to_vec();
         damaged[at] ^= 0x10;
         let view = EntryView::parse(damaged.into(), digest).unwrap();
-        assert!(view.check_digest(&digester).is_err(), "{name} damaged at {at}");
+        assert!(view.check_digest(&digester).is_err(), "{name} corrupt at {at}");
     }
 }
 
@@ -153,7 +153,7 @@ fn walks_over_all_ledgers() {
             "/r/00/0001" => &["L2345", "L2346"],
             "/r/000" => &["0000"],
             "/r/000/0000" => &["0000", "0050"],
-            // A short id in the long form, as `longhierarchical` has it; it also has a short one.
+            // A short id in the long form, as `longhierarchical` writes it. The same ledger also has a short path.
             "/r/000/0000/0000" => &["0001"],
             "/r/000/0000/0000/0001" => &["L2345", "L9999"],
             "/r/000/0000/0050" => &["0000"],
@@ -267,11 +267,11 @@ fn cookies_of_other_versions() {
     check(&format!("{four}indexDirs: \"1\\t/i\""), Ok(with_index.clone()));
     assert_eq!(with_index.index_folders(), texts(&["/i"]));
     check("2\nb:3181\n/j\n1\t/l\n", Err("version 2"));
-    check("3\nb:3181\n/j\n", Err("no line for its ledger folders"));
+    check("3\nb:3181\n/j\n", Err("no line for its ledger directories"));
     check("", Err("starts with the version"));
     check("BookieMetadata\n", Err("starts with the version"));
     check("5\nbookieHost: \"b\"\n", Err("no field `journalDir`"));
-    check(&four.replace("2\\t", "3\\t"), Err("the number of folders"));
+    check(&four.replace("2\\t", "3\\t"), Err("the number of directories"));
     check(&four.replace("journalDir", "journalFolder"), Err("unknown field `journalFolder`"));
     assert_eq!(Cookie::decode(b"5\n\xff"), Err(CookieError::NotText));
 }
@@ -300,7 +300,7 @@ fn service_info_of_a_bookie() {
     assert_eq!(address("old.example:3181", b""), at("old.example", 3181));
     assert_eq!(address("name", b""), None);
     let only_http = ServiceInfo { endpoints: info.endpoints[..1].to_vec(), ..info };
-    assert_eq!(address("b:3181", &only_http.encode()), None, "what it says counts, not its id");
+    assert_eq!(address("b:3181", &only_http.encode()), None, "the advertised endpoints take precedence over the id");
     assert!(ServiceInfo::decode(b"hello").is_err());
 }
 

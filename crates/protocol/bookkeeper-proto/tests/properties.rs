@@ -1,4 +1,4 @@
-//! What holds for all values.
+//! Property tests of the entry and metadata formats: round trips, and no panic on arbitrary input.
 
 use bookkeeper_proto::ledger_path::{ledger_path, parse_ledger_path};
 use bookkeeper_proto::service_info::Endpoint;
@@ -48,7 +48,7 @@ prop_compose! {
     }
 }
 
-/// Paths as operators and attackers choose them, without what separates them.
+/// Arbitrary directory paths, without the characters that separate them in a cookie.
 fn folders() -> impl Strategy<Value = Vec<String>> {
     vec("[^,\t]{1,12}", 1..4)
 }
@@ -89,7 +89,7 @@ proptest! {
         endpoints in vec(endpoint(), 0..4), properties in proptest::collection::btree_map(".{0,4}", ".{0,4}", 0..3),
     ) {
         let info = ServiceInfo { endpoints, properties };
-        // Nothing to say is said as an old bookie says it.
+        // An empty info encodes to an empty value, like that of an old bookie.
         let expected = (info != ServiceInfo::default()).then(|| info.clone());
         prop_assert_eq!(ServiceInfo::decode(&info.encode()), Ok(expected));
     }

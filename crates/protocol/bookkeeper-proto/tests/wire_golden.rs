@@ -1,4 +1,4 @@
-//! Frames of BookKeeper 4.17.1: see `golden/README.md`.
+//! Golden tests with frames of BookKeeper 4.17.1; see `golden/README.md`.
 #![expect(clippy::unwrap_used, reason = "tests; the lint does not see that helpers of tests are tests")]
 
 use bookkeeper_proto::wire::{
@@ -14,7 +14,8 @@ const FILES: [&str; 3] = ["wire-v2.json", "wire-v3.json", "wire-raw.json"];
 const V2_LEDGER: LedgerId = LedgerId(30_064_771_074);
 const V3_LEDGER: LedgerId = LedgerId(30_064_771_075);
 
-/// Requests that say more than is understood, or what no client of ours says.
+/// Requests that do not re-encode to the same bytes, because they hold more than is decoded or something that Hulse's
+/// client never sends.
 const NOT_SAID_AGAIN: [&str; 2] = ["v3-version-2-header", "v3-read-no-previous-lac"];
 
 #[test]

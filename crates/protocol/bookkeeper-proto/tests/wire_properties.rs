@@ -1,4 +1,4 @@
-//! What holds for all messages of the wire protocol.
+//! Property tests of the wire protocol: round trips, and no panic on arbitrary input.
 
 use std::io::IoSlice;
 
@@ -56,7 +56,7 @@ fn status() -> impl Strategy<Value = Status> {
 }
 
 prop_compose! {
-    /// Its ids are those of the body: version 2 has no others.
+    /// The ids match those in the body, because version 2 has no separate ones.
     fn add(may_defer: bool)(
         ledger in ledger(), entry in entry(), key in key(), recovery: bool, deferred_sync: bool, more in bytes(),
     ) -> Request {
@@ -180,13 +180,13 @@ fn v3_response() -> impl Strategy<Value = Response> {
 fn cut(out: &Output) -> Bytes {
     let mut bytes = BytesMut::from(&out.to_bytes()[..]);
     let frame = FrameCutter::new(1 << 20).cut(&mut bytes).expect("small").expect("a whole frame");
-    assert!(bytes.is_empty(), "one frame and nothing behind it");
+    assert!(bytes.is_empty(), "exactly one frame");
     frame
 }
 
 fn check_request(frame: &RequestFrame) {
     let mut out = Output::default();
-    encode_request(frame, &mut out).expect("can be said");
+    encode_request(frame, &mut out).expect("the request can be encoded");
     let bytes = cut(&out);
     assert_eq!(decode_request(bytes.clone()).as_ref(), Ok(frame));
     if let Request::Add(add) = &frame.request
@@ -200,7 +200,7 @@ fn check_request(frame: &RequestFrame) {
 
 fn check_response(envelope: Envelope, response: Response) {
     let mut out = Output::default();
-    encode_response(envelope, &response, &mut out).expect("can be said");
+    encode_response(envelope, &response, &mut out).expect("the response can be encoded");
     assert_eq!(decode_response(cut(&out)), Ok(ResponseFrame { envelope, response }));
 }
 
@@ -225,7 +225,7 @@ proptest! {
         check_response(Envelope::v3(txn), response);
     }
 
-    /// A refusal has the form of the answer.
+    /// A refusal has the form of the request's normal response.
     #[test]
     fn refusals_can_be_said(frame in prop_oneof![v2_request(), v3_request()], status in status()) {
         let refusal = frame.request.refusal(status);
@@ -247,22 +247,23 @@ proptest! {
             let (mut parts, mut whole) = (Output::default(), Output::default());
             encode_add(envelope, priority, &add, &built, &mut parts);
             let request = Request::Add(add.clone());
-            encode_request(&RequestFrame { envelope, priority, request }, &mut whole).expect("can be said");
+            encode_request(&RequestFrame { envelope, priority, request }, &mut whole).expect("the request can be encoded");
             prop_assert_eq!(parts.to_bytes(), whole.to_bytes());
         }
     }
 
-    /// A message that was cut is an error or, where the format cannot tell, a shorter message; never a panic.
+    /// A truncated message decodes to an error or, where the format cannot detect truncation, to a shorter message. It
+    /// never causes a panic.
     #[test]
     fn cut_messages_are_met_calmly(
         frame in prop_oneof![v2_request(), v3_request()], response in v3_response(), at in any::<prop::sample::Index>(),
     ) {
         let mut out = Output::default();
-        encode_request(&frame, &mut out).expect("can be said");
+        encode_request(&frame, &mut out).expect("the request can be encoded");
         let bytes = cut(&out);
         let _ = decode_request(bytes.slice(..at.index(bytes.len())));
         let mut out = Output::default();
-        encode_response(Envelope::v3(1), &response, &mut out).expect("can be said");
+        encode_response(Envelope::v3(1), &response, &mut out).expect("the response can be encoded");
         let bytes = cut(&out);
         let _ = decode_response(bytes.slice(..at.index(bytes.len())));
     }
@@ -275,13 +276,13 @@ proptest! {
         let _ = Availability::decode(&bytes);
     }
 
-    /// Whatever is accepted means the same when it is said again.
+    /// A corrupted message that is accepted keeps its meaning when it is encoded again.
     #[test]
     fn damaged_messages_mean_one_thing(
         frame in prop_oneof![v2_request(), v3_request()], damage in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         let mut out = Output::default();
-        encode_request(&frame, &mut out).expect("can be said");
+        encode_request(&frame, &mut out).expect("the request can be encoded");
         let mut bytes = cut(&out).to_vec();
         for (at, byte) in damage {
             // Mostly near the front, where the fields are.
@@ -290,7 +291,7 @@ proptest! {
         }
         if let Ok(found) = decode_request(bytes.into()) {
             let mut out = Output::default();
-            // Some versions and flags can be read and not be said.
+            // Some versions and flags can be decoded but not encoded.
             if found.envelope.is_supported() && encode_request(&found, &mut out).is_ok() {
                 prop_assert_eq!(decode_request(cut(&out)), Ok(found));
             }
@@ -326,7 +327,7 @@ proptest! {
         }
     }
 
-    /// Whatever is put in comes out, in any portions the socket takes.
+    /// The output yields exactly the bytes that were put in, however many bytes the socket accepts per write.
     #[test]
     fn output_comes_out_as_it_went_in(
         pieces in vec((any::<bool>(), 0usize..1500), 0..100), portions in vec(1usize..4000, 1..20), slots in 2usize..10,
@@ -359,7 +360,7 @@ proptest! {
         prop_assert_eq!(got, expected);
     }
 
-    /// The announced length is looked at before anything is kept.
+    /// The announced length is checked before any memory is allocated.
     #[test]
     fn frames_beyond_the_limit_are_refused(limit in 4usize..1000, len in 0u32..2000) {
         let total = FRAME_LENGTH_LEN + len as usize;

@@ -1,4 +1,4 @@
-//! Damage that nobody has read yet is found, and told exactly.
+//! Scrubbing finds corruption in data that has not been read yet, and reports exactly the affected entries.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -17,12 +17,13 @@ use crate::common::{add_all, add_op, at, compact, config, delete, eager, entry_b
 const SEGMENT: &str = "log/1.seg";
 const SEGMENT_BYTES: u64 = 32 << 10;
 
-/// Without memory of what was read: here the disk is to be read each time.
+/// Disables the read caches, so that every read goes to the disk.
 fn log() -> BookieConfig {
     BookieConfig { segment_bytes: SEGMENT_BYTES, read_ahead_bytes: 0, ..config() }
 }
 
-/// A log with one sealed segment and one that takes commits. Ledger 3, deleted, and all others have entries in the sealed one.
+/// Writes a log with one sealed and one active segment. All ledgers, including the deleted ledger 3, have entries in
+/// the sealed one.
 fn written() -> (SimDisk, BTreeMap<(i64, i64), usize>) {
     let disk = SimDisk::new(1);
     let mut core = BookieCore::open(log(), Arc::new(disk.clone())).unwrap().0;
@@ -46,7 +47,7 @@ fn open(disk: &SimDisk) -> Storage {
     Storage::open(&config, vec![folder]).unwrap().0
 }
 
-/// What is found agrees with what can be read. The findings.
+/// Scrubs the storage, checks that the findings agree with what can be read, and returns them.
 fn check(storage: &Storage, entries: &BTreeMap<(i64, i64), usize>) -> Vec<ScrubFinding> {
     let found = storage.scrub();
     let told: Vec<(LedgerId, EntryId)> = found.iter().flat_map(|finding| finding.entries.clone()).collect();
@@ -57,7 +58,7 @@ fn check(storage: &Storage, entries: &BTreeMap<(i64, i64), usize>) -> Vec<ScrubF
                 assert_eq!(bytes, entry_bytes(*ledger, *entry, entry - 1, *len, 0));
                 assert!(!told.contains(&name), "{found:?}");
             }
-            Err(BookieError::NoLedger { .. }) if *ledger == 3 => assert!(!told.contains(&name), "nobody misses it"),
+            Err(BookieError::NoLedger { .. }) if *ledger == 3 => assert!(!told.contains(&name), "entries of a deleted ledger are not reported"),
             Err(BookieError::Damaged { .. }) => assert!(told.contains(&name), "{name:?} is not among {found:?}"),
             Err(error) => panic!("{name:?}: {error:?}"),
         }
@@ -84,7 +85,7 @@ fn a_flipped_bit_anywhere_in_a_sealed_segment_is_told_exactly() {
         for finding in found {
             assert!(finding.file.ends_with(SEGMENT), "{finding:?}");
             let is_inside = (finding.offset..finding.offset + finding.len).contains(&offset);
-            // A header that is hit hides the records behind it.
+            // A corrupt commit header hides the records after it.
             assert!(is_inside || finding.part == DamagedPart::Commits, "offset {offset}: {finding:?}");
             *found_in.entry(format!("{:?}", finding.part)).or_default() += 1;
         }
@@ -93,7 +94,7 @@ fn a_flipped_bit_anywhere_in_a_sealed_segment_is_told_exactly() {
         assert!(stats.last_pass.is_some() && stats.read_bytes >= SEGMENT_BYTES);
     }
     assert_eq!(found_in.len(), 3, "{found_in:?}");
-    // The padding of five commits, of index and footer carry nothing.
+    // Flips in the padding of the five commits, the index and the footer go unnoticed, because padding holds no data.
     assert!(unnoticed < SEGMENT_BYTES as usize / 37 * 3 / 4, "{unnoticed}");
 }
 
@@ -102,7 +103,7 @@ fn a_lost_index_hides_nothing_and_is_written_again() {
     let (disk, entries) = written();
     let footer = SEGMENT_BYTES - BLOCK as u64;
     let storage = open(&disk);
-    // The footer alone, then footer and everything else behind the commits.
+    // Erase the footer alone, then everything after the commits.
     for from in [footer, SEGMENT_BYTES / 8 * 6] {
         let file = disk.open(Path::new(SEGMENT), OpenMode::Write).unwrap();
         file.write_all_at(&vec![0; (SEGMENT_BYTES - from) as usize], from).unwrap();
@@ -134,7 +135,7 @@ fn the_pass_in_the_background_keeps_its_rate_and_stops_with_the_storage() {
         std::thread::park_timeout(std::time::Duration::from_millis(1));
     }
     let stats = storage.folders()[0].scrub.clone();
-    // One block a bit more than an hour.
+    // At this rate, one block takes a little over an hour.
     assert_eq!((stats.read_bytes, stats.passes, stats.pass_segments), (BLOCK as u64, 0, 1));
     storage.close();
     assert_eq!(storage.folders()[0].scrub.passes, 0);

@@ -1,4 +1,4 @@
-//! Several log folders as one storage: where ledgers live, what the folders together answer.
+//! Several log directories as one storage: where ledgers are placed, and how the directories respond together.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -18,7 +18,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::common;
 use crate::common::{Collected, KEY, OTHER_KEY, add_op, config, entry_bytes, lac_blob};
 
-/// Waits for the ends of adds.
+/// Collects the results of adds and waits for them.
 #[derive(Default)]
 struct Ends {
     done: Mutex<Vec<AddDone>>,
@@ -76,7 +76,7 @@ fn add(storage: &Storage, ledger: i64, entry: i64) -> Result<Bytes, BookieError>
     add_all(storage, vec![add_op(ledger, entry, 100)]).remove(0)
 }
 
-/// Which folders hold each of the ledgers.
+/// Returns the number of ledgers in each directory.
 fn homes(storage: &Storage) -> Vec<u64> {
     storage.folders().into_iter().map(|folder| folder.stats.ledgers).collect()
 }
@@ -188,7 +188,7 @@ fn a_deleted_ledger_stays_deleted_and_its_name_can_be_used_once_nothing_is_left(
     }
     assert!(storage.ledgers().is_empty());
     storage.delete(LedgerId(1000)).unwrap();
-    // The marks of the first ones went with their segments.
+    // The tombstones of the first ledgers were dropped with their segments.
     add(&storage, 0, 0).unwrap();
     assert_eq!(storage.ledgers(), [LedgerId(0)]);
 }
@@ -231,7 +231,7 @@ fn a_read_only_storage_takes_what_is_urgent() {
     add(&storage, 1, 3).unwrap();
 }
 
-/// What is answered about a ledger that may have been in a lost folder.
+/// Checks that every request for a ledger that may have been in a lost directory fails with `UnknownLedgerState`.
 fn check_unknown(storage: &Storage, ledger: i64) {
     let id = LedgerId(ledger);
     let is_unknown = |error: BookieError| match &error {
@@ -248,7 +248,7 @@ fn check_unknown(storage: &Storage, ledger: i64) {
     is_unknown(storage.delete(id).unwrap_err());
 }
 
-/// Two folders with ledgers 0 to 9, the odd ones in the second.
+/// Creates two directories with ledgers 0 to 9; the odd ones are in the second.
 fn two_with_ledgers() -> Vec<SimDisk> {
     let disks = disks(2);
     let storage = open(&disks);
@@ -289,14 +289,14 @@ fn a_lost_folder_leaves_the_others_usable_and_nothing_of_it_is_called_absent() {
                 assert!(matches!(storage.read(LedgerId(ledger), EntryId(9)), Err(BookieError::NoEntry { .. })));
                 add(&storage, ledger, 1 + restart).unwrap();
             }
-            // Ids that had not been announced when the folder was lost are new.
+            // Ledger ids that had not been announced when the directory was lost are known to be new.
             for ledger in [5000, 5001] {
                 add(&storage, ledger, restart).unwrap();
                 assert!(matches!(storage.read(LedgerId(ledger), EntryId(9)), Err(BookieError::NoEntry { .. })));
             }
             assert!(matches!(storage.read(LedgerId(9999), EntryId(0)), Err(BookieError::NoLedger { .. })));
         }
-        // Put back.
+        // Put the directory back.
         let storage = open(&disks);
         for ledger in (0..10).chain([5000, 5001]) {
             assert!(storage.read(LedgerId(ledger), EntryId(0)).is_ok(), "ledger {ledger} after {expected:?}");
@@ -317,7 +317,7 @@ fn a_lost_folder_can_be_given_up() {
         assert!(matches!(storage.read(LedgerId(1), EntryId(0)), Err(BookieError::NoLedger { .. })));
         add(&storage, 1, 0).unwrap();
     }
-    // The old folder would bring back what was said to be absent.
+    // The old directory is refused, because it would bring back ledgers that were reported as absent.
     let mut three = folders(&replaced);
     three.push(LogFolder { path: "/old".into(), disk: Ok(Arc::new(disks[1].clone())) });
     let (storage, found) = Storage::open(&storage_config(), three).unwrap();
@@ -337,7 +337,7 @@ fn a_storage_without_any_usable_folder_does_not_start() {
     assert!(matches!(error, OpenStorageError::NoneUsable { .. }));
     let text = error.to_string();
     assert!(
-        text.contains("/log0") && text.contains("no such device") && text.contains("put the folder back"),
+        text.contains("/log0") && text.contains("no such device") && text.contains("put the directory back"),
         "{text}"
     );
     assert!(matches!(Storage::open(&storage_config(), Vec::new()), Err(OpenStorageError::NoFolder)));
@@ -375,7 +375,7 @@ fn a_folder_whose_list_is_damaged_or_gone_is_known_by_its_log() {
             }
         }
         if offset != 60 {
-            // Without any sound list these are logs from before there were lists.
+            // Without any valid members file, the logs are adopted like logs that predate such files.
             let storage = open(&disks);
             assert_eq!(storage.ledgers().len(), 10);
             continue;
@@ -394,7 +394,7 @@ fn a_folder_that_begins_to_fail_takes_no_other_down() {
     for ledger in 0..4 {
         add(&storage, ledger, 0).unwrap();
     }
-    // Everything that is written to the second from now on fails.
+    // From now on, every write to the second disk fails.
     let first = disks[1].op_count();
     for op in first..first + 500 {
         disks[1].fail_op(op, Fault::Io);
@@ -467,7 +467,7 @@ fn full_disks_make_the_storage_read_only_and_it_comes_back() {
     let disk_use = DiskUseConfig {
         low_water_mark: Some(0.5),
         min_usable_for_high_priority_bytes: 1 << 20,
-        // The test says when.
+        // The test triggers the disk checks itself.
         check_interval: std::time::Duration::from_secs(1 << 20),
         ..DiskUseConfig::default()
     };
@@ -479,7 +479,7 @@ fn full_disks_make_the_storage_read_only_and_it_comes_back() {
     for ledger in 0..4 {
         add(&storage, ledger, 0).unwrap();
     }
-    // So many percent of it are used.
+    // Fills a disk to the given percentage.
     let fill = |disk: usize, percent: u64| {
         let capacity = 100 << 20;
         disks[disk].set_capacity_bytes(Some(capacity));
@@ -496,7 +496,7 @@ fn full_disks_make_the_storage_read_only_and_it_comes_back() {
     for ledger in 10..16 {
         add(&storage, ledger, 0).unwrap();
     }
-    assert_eq!(homes(&storage), [8, 2], "new ledgers go where there is room");
+    assert_eq!(homes(&storage), [8, 2], "new ledgers go to the directory with free space");
     fill(0, 97);
     assert!(storage.is_read_only());
     let state = storage.state();
@@ -517,8 +517,8 @@ fn full_disks_make_the_storage_read_only_and_it_comes_back() {
     add(&storage, 0, 2).unwrap();
     add(&storage, 77, 0).unwrap();
     let seen: Vec<bool> = seen.lock().iter().map(|state| state.read_only.is_some()).collect();
-    assert_eq!(seen, [false, false, true, false], "told at first and at every change");
-    // A log that fills up in the middle of a commit says so itself.
+    assert_eq!(seen, [false, false, true, false], "the watcher is called at first and at every change");
+    // A log that fills its disk in the middle of a commit reports that itself.
     disks[0].set_capacity_bytes(Some(disks[0].used_bytes()));
     disks[1].set_capacity_bytes(Some(disks[1].used_bytes()));
     storage.check_disks();
@@ -544,7 +544,7 @@ fn commits_are_measured() {
     }
     assert_eq!((commits.batch_entries.sum(), commits.batch_entries.max()), (20, 1));
     assert_eq!(commits.batch_bytes.quantile(0.5), 4096);
-    // The first segment was begun by a request of the storage's own.
+    // The extra request is the one with which the storage created the first segment.
     assert_eq!((commits.segment_us.count(), commits.queue_us.count()), (folders[0].stats.segments, 21));
     assert!(commits.answer_us.sum() >= commits.sync_us.sum());
 }

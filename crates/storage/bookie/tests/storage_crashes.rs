@@ -1,5 +1,6 @@
-//! Random histories of a storage with two folders on disks that keep only what was synced: crashes in the middle of commits, full disks,
-//! failing writes and syncs in one folder, one folder away for a while. What was acknowledged is there or said to be unknown, never absent.
+//! Random histories of a storage with two directories, on disks that keep only fsynced data: crashes in the middle of
+//! commits, full disks, failing writes and fsyncs in one directory, and one directory temporarily missing. Acknowledged
+//! entries are either present or reported as unknown, never as absent.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -41,6 +42,7 @@ impl Ends {
     }
 }
 
+/// Whether a client knows that an operation has taken effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Known {
     #[default]
@@ -63,7 +65,7 @@ type Outcome = Result<(), String>;
 struct History {
     disks: Vec<SimDisk>,
     storage: Option<Storage>,
-    /// The second folder is not there.
+    /// Whether the second directory is currently missing.
     is_away: bool,
     rng: SmallRng,
     ledgers: BTreeMap<i64, Model>,
@@ -87,9 +89,9 @@ fn open(disks: &[SimDisk], without_second: bool) -> Result<Storage, String> {
                 if lost == usize::from(without_second) {
                     return Ok(storage);
                 }
-                // A fault met the start.
+                // Retry if an injected fault hit the start.
                 if !text.contains("injected") {
-                    return Err(format!("a folder is lost without a cause: {text}"));
+                    return Err(format!("a directory is lost for no reason: {text}"));
                 }
             }
             Err(OpenStorageError::NoneUsable { folders }) if format!("{folders:?}").contains("injected") => {}
@@ -151,14 +153,15 @@ impl History {
         self.check()
     }
 
-    /// Whether every folder knows which ledgers there may be. One whose disk refused that must not be the only one left.
+    /// Whether every directory has recorded the announced ledger ids. A directory whose disk refused that write must
+    /// not be the only one left.
     fn all_told(&self) -> bool {
         self.storage().check_disks();
         let state = self.storage().state();
-        !state.folders.iter().any(|folder| folder.reason.contains("list of log folders"))
+        !state.folders.iter().any(|folder| folder.reason.contains("list of log directories"))
     }
 
-    /// The machine: both disks lose what was not synced.
+    /// Crashes the machine: both disks lose data that was not fsynced.
     fn crash(&mut self) -> Outcome {
         self.crashes += 1;
         let all_told = self.all_told();
@@ -189,7 +192,7 @@ impl History {
             let alive: Vec<i64> =
                 self.ledgers.iter().filter(|(_, model)| model.deleted == Known::No).map(|(id, _)| *id).collect();
             let ledger = if alive.is_empty() || self.rng.random_bool(0.1) {
-                // Now and then far ahead of what is announced.
+                // Sometimes jump far beyond the announced ids.
                 self.next_ledger += if self.rng.random_bool(0.2) { 3000 } else { 1 };
                 self.next_ledger
             } else {
@@ -213,7 +216,7 @@ impl History {
                 Ok(stored) if stored == *bytes => {
                     model.acked.insert(done.entry.0, bytes.clone());
                 }
-                Ok(_) => return Err(format!("entry {} of {} was stored otherwise", done.entry, done.ledger)),
+                Ok(_) => return Err(format!("entry {} of {} was stored with other bytes", done.entry, done.ledger)),
                 Err(error) if error.remedy() == Remedy::OutcomeUnknown => {
                     model.unknown.insert(done.entry.0, bytes.clone());
                 }
@@ -225,7 +228,7 @@ impl History {
         let ids: Vec<i64> = self.ledgers.keys().copied().collect();
         let ledger = ids[self.rng.random_range(0..ids.len())];
         match self.rng.random_range(0..100) {
-            // A fence would make a ledger of this name anew.
+            // Fencing a deleted ledger would create a new one with the same id.
             0..4 if self.ledgers[&ledger].deleted == Known::No => {
                 let result = self.storage().fence(LedgerId(ledger), KEY);
                 let model = self.ledgers.get_mut(&ledger).unwrap();
@@ -250,7 +253,7 @@ impl History {
                 if model.deleted == Known::Yes && known.contains(&ledger) {
                     return Err(format!("ledger {id} was deleted and is back"));
                 }
-                // Nobody may use it any more either way.
+                // Whether or not the deletion took effect, the ledger is not used again.
                 continue;
             }
             for entry in 0..model.next {
@@ -320,7 +323,7 @@ fn the_list_of_folders_must_be_durable() {
     }
 }
 
-/// A second folder joins, and the machine crashes after so many of its disk's operations.
+/// A second directory joins, and the machine crashes in operation `cut` of its disk.
 fn join(cut: u64, seed: u64) -> Outcome {
     let first = SimDisk::new(seed);
     let log = StorageConfig { log: config(), ..StorageConfig::default() };
@@ -337,7 +340,7 @@ fn join(cut: u64, seed: u64) -> Outcome {
     });
     let storage = open(&disks, false)?;
     if storage.last_entry(LedgerId(5)) != Ok(EntryId::NONE) {
-        return Err("the ledger of the first folder is lost".to_owned());
+        return Err("the ledger of the first directory is lost".to_owned());
     }
     storage.fence(LedgerId(6), KEY).map_err(|error| format!("{error:?}"))?;
     Ok(())

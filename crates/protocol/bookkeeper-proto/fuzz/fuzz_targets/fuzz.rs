@@ -1,4 +1,4 @@
-//! Any bytes: no panic, bounded memory, and what is accepted can be written and read again.
+//! Arbitrary bytes cause no panic and use bounded memory, and whatever is accepted can be encoded and decoded again.
 #![no_main]
 
 use bookkeeper_proto::ledger_path::parse_ledger_path;

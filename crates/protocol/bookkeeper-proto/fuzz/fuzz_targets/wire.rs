@@ -1,4 +1,5 @@
-//! Any bytes as a frame, in either direction: no panic, bounded memory, and what is accepted means the same when it is said again.
+//! Arbitrary bytes as a request or response frame cause no panic and use bounded memory, and whatever is accepted keeps
+//! its meaning when it is encoded again.
 #![no_main]
 
 use bookkeeper_proto::wire::{
@@ -11,7 +12,7 @@ fuzz_target!(|data: &[u8]| {
     let frame = Bytes::copy_from_slice(data);
     if let Ok(request) = decode_request(frame.clone()) {
         let mut out = Output::default();
-        // Some versions and flags can be read and not be said.
+        // Some versions and flags can be decoded but not encoded.
         if request.envelope.is_supported() && encode_request(&request, &mut out).is_ok() {
             assert_eq!(decode_request(cut(&out)), Ok(request));
         }

@@ -1,4 +1,4 @@
-//! Which entries of a ledger a bookie holds, in few bytes although they are many.
+//! A compact encoding of which entries of a ledger a bookie holds.
 //!
 //! | offset | size | field |
 //! |---|---|---|
@@ -10,7 +10,8 @@
 //! | | 4 | length of each run |
 //! | | 4 | distance between the starts of two runs, 0 if there is one |
 //!
-//! Striping over an ensemble makes runs of equal length at equal distances, so that mostly one group says it all.
+//! Striping over an ensemble produces runs of equal length at equal distances, so one group usually describes all
+//! entries.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -28,31 +29,33 @@ pub struct EntryRuns {
     pub last: i64,
     /// Entries in each run, at least 1.
     pub len: i32,
-    /// From the begin of a run to the begin of the next; 0 if there is only one, else at least `len`.
+    /// The distance from the start of one run to the start of the next: 0 if there is only one run, otherwise at least
+    /// `len`.
     pub period: i32,
 }
 
 /// The entries of one ledger that a bookie holds.
 ///
-/// Invariant: groups make sense each (see [`EntryRuns`]) and are sorted by their first entry.
+/// Invariant: each group is valid (see [`EntryRuns`]), and the groups are sorted by their first entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Availability {
     groups: Vec<EntryRuns>,
 }
 
-/// Why some bytes do not say which entries there are.
+/// Why some bytes are not a valid list of entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AvailabilityError {
     #[error("list of entries has {len} bytes, {expected} expected")]
     WrongLength { len: usize, expected: usize },
     #[error("list of entries has version {version}, 0 expected")]
     OtherVersion { version: u32 },
-    #[error("group {index} of the list of entries contradicts itself or the one before it")]
+    #[error("group {index} of the list of entries is invalid or out of order")]
     BadGroup { index: usize },
 }
 
 impl Availability {
-    /// `entries`: rising, from 0 up; one that does not rise is left out.
+    /// Builds the list from non-negative entry ids in ascending order. An id that is not higher than its predecessor is
+    /// skipped.
     pub fn of(entries: impl IntoIterator<Item = EntryId>) -> Availability {
         let mut found = Availability::default();
         let mut run: Option<(i64, i32)> = None;
@@ -75,12 +78,12 @@ impl Availability {
         found
     }
 
-    /// `runs`: first and last entry of each, rising from 0 up, without touching each other.
+    /// Builds the list from inclusive ranges (first, last), which must be non-negative, ascending and not adjacent.
     pub fn of_runs(runs: impl IntoIterator<Item = (EntryId, EntryId)>) -> Availability {
         let mut found = Availability::default();
         for (EntryId(first), EntryId(last)) in runs {
             let mut start = first;
-            // A run that is longer than a group can say becomes several.
+            // A run that is too long for one group's length field is split.
             while start <= last {
                 let len = i32::try_from((last - start).saturating_add(1)).unwrap_or(i32::MAX);
                 found.push(start, len);
@@ -96,7 +99,7 @@ impl Availability {
         &self.groups
     }
 
-    /// Is the entry among them?
+    /// Whether the list contains the entry.
     pub fn contains(&self, EntryId(entry): EntryId) -> bool {
         self.groups.iter().any(|group| group.contains(entry))
     }
@@ -106,7 +109,7 @@ impl Availability {
         self.groups.iter().map(EntryRuns::count).fold(0, u64::saturating_add)
     }
 
-    /// All entries, group by group. There may be very many: a few bytes can claim 2^60 of them.
+    /// Iterates over all entries, group by group. There may be very many: a few bytes can claim 2^60 entries.
     pub fn iter(&self) -> impl Iterator<Item = EntryId> {
         self.groups.iter().flat_map(|group| {
             let group = *group;
@@ -115,6 +118,7 @@ impl Availability {
         })
     }
 
+    /// Encodes the list as in BookKeeper's response to GET_LIST_OF_ENTRIES.
     pub fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(HEADER_LEN + self.groups.len() * GROUP_LEN);
         bytes.put_u32(0);
@@ -129,6 +133,8 @@ impl Availability {
         bytes.freeze()
     }
 
+    /// Decodes and validates a list of entries.
+    ///
     /// # Errors
     /// See [`AvailabilityError`].
     pub fn decode(bytes: &[u8]) -> Result<Availability, AvailabilityError> {
@@ -156,7 +162,7 @@ impl Availability {
         Ok(found)
     }
 
-    /// Adds a run behind all others.
+    /// Appends a run after all others.
     fn push(&mut self, start: i64, len: i32) {
         if let Some(group) = self.groups.last_mut()
             && group.len == len

@@ -1,28 +1,32 @@
+//! Splits a byte stream into length-prefixed frames.
+
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::WireError;
 
-/// Length of the number before a frame's body.
+/// The size of the length prefix of a frame, in bytes.
 pub const FRAME_LENGTH_LEN: usize = 4;
 
-/// The default of `nettyMaxFrameSizeBytes` where Pulsar runs: its largest message and 10 KiB, the length word included.
+/// Pulsar's default for `nettyMaxFrameSizeBytes`: its maximum message size plus 10 KiB. The length prefix is included.
 pub const DEFAULT_MAX_FRAME_BYTES: usize = 5_253_120;
 
-/// Cuts frames off a read buffer.
+/// Splits frames off a read buffer and enforces the frame size limit.
 #[derive(Clone, Copy, Debug)]
 pub struct FrameCutter {
     limit_bytes: usize,
 }
 
 impl FrameCutter {
-    /// `limit_bytes`: the largest frame, its length word included.
+    /// `limit_bytes` is the size of the largest allowed frame, including its length prefix.
     pub fn new(limit_bytes: usize) -> FrameCutter {
         FrameCutter { limit_bytes }
     }
 
-    /// The length of the frame at the front of `buffer`, its length word included; `None` while that word is not whole.
+    /// Returns the length of the frame at the front of `buffer`, including its length prefix, or `None` while the
+    /// prefix is incomplete.
     ///
-    /// To be asked before room for the frame is made.
+    /// Call this before allocating memory for the frame.
+    ///
     /// # Errors
     /// [`WireError::TooLarge`]
     pub fn front_len(&self, buffer: &[u8]) -> Result<Option<usize>, WireError> {
@@ -34,7 +38,8 @@ impl FrameCutter {
         Ok(Some(frame_bytes))
     }
 
-    /// Takes the body of the next whole frame off `buffer`, as a slice of it; leaves an incomplete one alone.
+    /// Removes the next complete frame from `buffer` and returns its body without copying. An incomplete frame stays in
+    /// the buffer.
     /// # Errors
     /// [`WireError::TooLarge`]
     pub fn cut(&self, buffer: &mut BytesMut) -> Result<Option<Bytes>, WireError> {

@@ -1,8 +1,11 @@
+//! The format of an explicit LAC.
+
 use bytes::{Bytes, BytesMut};
 
 use crate::{Digester, EntryId, LedgerId};
 
-/// An explicit LAC as its writer sends it: ledger 8, LAC 8, digest over these 16 bytes.
+/// An explicit LAC as its writer sends it: the ledger id (8 bytes), the LAC (8 bytes), and a digest over these 16
+/// bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LacBlob {
     pub ledger: LedgerId,
@@ -11,7 +14,7 @@ pub struct LacBlob {
 
 const IDS_LEN: usize = 16;
 
-/// Why some bytes are not the explicit LAC they should be.
+/// Why some bytes are not a valid explicit LAC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LacBlobError {
     #[error("explicit LAC has {len} bytes, not {expected}")]
@@ -21,6 +24,7 @@ pub enum LacBlobError {
 }
 
 impl LacBlob {
+    /// Encodes the ids and appends their digest.
     pub fn encode(&self, digester: &Digester) -> Bytes {
         let ids = self.ids();
         let mut bytes = BytesMut::from(&ids[..]);
@@ -28,7 +32,7 @@ impl LacBlob {
         bytes.freeze()
     }
 
-    /// The caller still has to look whether it is about the ledger that it asked for.
+    /// Decodes a blob and verifies its digest. The caller must still check that it belongs to the requested ledger.
     /// # Errors
     /// See [`LacBlobError`].
     pub fn decode(bytes: &[u8], digester: &Digester) -> Result<LacBlob, LacBlobError> {

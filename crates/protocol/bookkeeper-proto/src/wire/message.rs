@@ -1,35 +1,36 @@
-//! What a client asks and a bookie answers, whatever the version.
+//! The requests of a client and the responses of a bookie, independent of the protocol version.
 
 use bytes::Bytes;
 
 use super::Status;
 use crate::{EntryId, LedgerId, MasterKey};
 
-/// The plugin name in the answer to AUTH of a bookie that asks for no authentication.
+/// The plugin name in the AUTH response of a bookie that requires no authentication.
 pub const AUTH_DISABLED_PLUGIN: &str = "AuthDisabledPlugin";
 
-/// The priority that clients of the original give to urgent requests, and what the flag of version 2 is read as.
+/// The priority that BookKeeper's clients give to high-priority requests. The priority flag of version 2 decodes to
+/// this value.
 pub const HIGH_PRIORITY: u32 = 100;
 
-/// The version a request came in, and what ties the answer to it.
+/// The protocol version of a request, and the id that matches its response to it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Envelope {
-    /// `version` 0, 1 and 2 have the same answers; 2 is what clients speak. Answers are told apart by what they are about.
+    /// Versions 0, 1 and 2 have the same responses; clients use 2. A response is matched to its request by its content.
     V2 { version: u8 },
-    /// `version` is 3 unless the client is strange. `txn` is drawn by the client and comes back.
+    /// `version` is 3 for any regular client. `txn` is chosen by the client and returned in the response.
     V3 { version: i32, txn: u64 },
 }
 
 impl Envelope {
-    /// Of a client that speaks version 2.
+    /// The envelope of a client that uses version 2.
     pub const V2: Envelope = Envelope::V2 { version: 2 };
 
-    /// Of a client that speaks version 3.
+    /// The envelope of a client that uses version 3.
     pub fn v3(txn: u64) -> Envelope {
         Envelope::V3 { version: 3, txn }
     }
 
-    /// Does the version exist? If not, the answer to anything is [`Status::BadVersion`].
+    /// Whether the version exists. If it does not, every request is answered with [`Status::BadVersion`].
     pub fn is_supported(self) -> bool {
         match self {
             Envelope::V2 { version } => version <= 2,
@@ -38,17 +39,18 @@ impl Envelope {
     }
 }
 
-/// A request and how it came.
+/// A request with its envelope and priority.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RequestFrame {
     pub envelope: Envelope,
-    /// More than 0: ahead of others. Version 2 has one bit for it, see [`HIGH_PRIORITY`].
+    /// A value above 0 means high priority. Version 2 has only one bit for this; see [`HIGH_PRIORITY`].
     pub priority: u32,
     pub request: Request,
 }
 
 impl RequestFrame {
-    /// Should it overtake ordinary requests? Fencing always does: a recovery waits for it.
+    /// Whether the request should overtake ordinary ones. Fencing always does, because a ledger recovery is waiting for
+    /// it.
     pub fn is_urgent(&self) -> bool {
         let fences = match &self.request {
             Request::Read(read) => matches!(read.how, ReadAs::Fence(_)),
@@ -59,7 +61,7 @@ impl RequestFrame {
     }
 }
 
-/// What a client asks for.
+/// A client's request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Request {
     Add(AddRequest),
@@ -67,7 +69,7 @@ pub enum Request {
     /// Version 2 only.
     BatchRead(BatchReadRequest),
     Auth(AuthMessage),
-    /// This and the following: version 3 only.
+    /// This and the following operations exist only in version 3.
     StartTls,
     WriteLac(WriteLacRequest),
     ReadLac {
@@ -80,84 +82,87 @@ pub enum Request {
     ListEntries {
         ledger: LedgerId,
     },
-    /// A number without a meaning, or an operation without its message; answered with [`Response::Refused`].
+    /// An unassigned operation number, or an operation whose message is missing. It is answered with
+    /// [`Response::Refused`].
     Unknown {
         operation: i32,
     },
 }
 
-/// Make an entry durable.
+/// A request to make an entry durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AddRequest {
-    /// In version 2 the ids are those in the body; in version 3 the two may contradict each other.
+    /// The ledger and entry ids. In version 2 they are taken from the body; in version 3 they may contradict it.
     pub ledger: LedgerId,
     pub entry: EntryId,
     pub key: MasterKey,
-    /// Written by a ledger's recovery or re-replication, therefore accepted although the ledger is fenced.
+    /// Whether ledger recovery or re-replication writes the entry, which is then accepted although the ledger is
+    /// fenced.
     pub recovery: bool,
-    /// The client does not wait for durability now, but will ask with FORCE_LEDGER. Version 3 only.
+    /// Whether the client does not wait for durability now, but will send FORCE_LEDGER later. Version 3 only.
     pub deferred_sync: bool,
     /// The whole entry, at least its ids; not verified.
     pub body: Bytes,
 }
 
-/// Read one entry.
+/// A request to read one entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadRequest {
     pub ledger: LedgerId,
-    /// [`EntryId::NONE`] (-1): the entry with the highest id that the bookie holds.
+    /// The entry to read. [`EntryId::NONE`] (-1) means the highest entry that the bookie holds.
     pub entry: EntryId,
     pub how: ReadAs,
 }
 
-/// What else a read is for.
+/// What a read does in addition to returning the entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadAs {
     Plain,
-    /// Refuse ordinary adds to the ledger from now on.
+    /// Fences the ledger: ordinary adds are refused from now on.
     Fence(Fence),
-    /// Answer when the LAC has moved. Version 3 only.
+    /// Responds once the LAC has advanced. Version 3 only.
     LongPoll(LongPoll),
 }
 
-/// The wish to fence a ledger.
+/// The fencing part of a read request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fence {
-    /// `None`: the client sent none, and may not fence.
+    /// The master key. Without one, the client may not fence.
     pub key: Option<MasterKey>,
 }
 
-/// How long to wait for the LAC, and what to send with it.
+/// How long to wait for the LAC to advance, and what to return with it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LongPoll {
     pub previous_lac: EntryId,
-    /// `None`: do not wait.
+    /// How long to wait; `None` means not at all.
     pub timeout_ms: Option<i64>,
-    /// The entry after `previous_lac` is wanted as soon as it is confirmed; the read's own entry must be -1.
+    /// Whether to return the entry after `previous_lac` as soon as it is confirmed. The read's own entry id must then
+    /// be -1.
     pub piggyback: bool,
 }
 
-/// Read consecutive entries of one ledger.
+/// A request to read consecutive entries of one ledger.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BatchReadRequest {
     pub ledger: LedgerId,
     pub first: EntryId,
-    /// Drawn by the client, comes back.
+    /// Chosen by the client and returned in the response.
     pub request_id: i64,
-    /// 0 and below: no limit.
+    /// The maximum number of entries; 0 or less means no limit.
     pub max_count: i32,
-    /// Of the whole response frame without its length word.
+    /// The maximum size of the whole response frame, excluding its length prefix.
     pub max_bytes: i64,
     pub fence: Option<Fence>,
 }
 
-/// Store an explicit LAC.
+/// A request to store an explicit LAC.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteLacRequest {
     pub ledger: LedgerId,
     pub lac: EntryId,
     pub key: MasterKey,
-    /// See [`super::LacBlob`]; stored as it is.
+    /// An encoded [`super::LacBlob`], which the bookie stores unchanged.
     pub body: Bytes,
 }
 
@@ -165,32 +170,32 @@ pub struct WriteLacRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuthMessage {
     pub plugin: String,
-    /// The plugin's business.
+    /// Opaque data that only the plugin interprets.
     pub payload: Bytes,
 }
 
-/// What a client wants to know about a bookie.
+/// The disk figures that a client requests from a bookie.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InfoRequest {
     pub total_disk: bool,
     pub free_disk: bool,
 }
 
-/// What a bookie says about itself; what was not asked for is `None`.
+/// A bookie's disk figures. Those that were not requested are `None`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct BookieInfo {
     pub total_disk_bytes: Option<i64>,
     pub free_disk_bytes: Option<i64>,
 }
 
-/// A response and how it came.
+/// A response with its envelope.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResponseFrame {
     pub envelope: Envelope,
     pub response: Response,
 }
 
-/// What a bookie answers.
+/// A bookie's response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Response {
     Add {
@@ -201,13 +206,14 @@ pub enum Response {
     Read {
         status: Status,
         ledger: LedgerId,
-        /// As asked for (-1 for the last one), but for a long poll that brings an entry.
+        /// The entry id as requested (-1 for the last entry), except in a long poll that returns an entry.
         entry: EntryId,
         /// The whole entry.
         body: Option<Bytes>,
         /// The highest LAC that the bookie knows. Version 3 only.
         max_lac: Option<EntryId>,
-        /// When it changed, in milliseconds since 1970, if a change ended a long poll. Version 3 only.
+        /// When the LAC changed, in milliseconds since the Unix epoch, if that change ended a long poll. Version 3
+        /// only.
         lac_updated_ms: Option<i64>,
     },
     BatchRead {
@@ -251,7 +257,7 @@ pub enum Response {
         /// See [`super::Availability`].
         entries: Option<Bytes>,
     },
-    /// A status without anything else, as to a request that was not understood. Version 3 only.
+    /// A bare status, for example for a request that was not understood. Version 3 only.
     Refused {
         operation: Operation,
         status: Status,
@@ -275,7 +281,7 @@ impl Operation {
 }
 
 impl Response {
-    /// What became of the request.
+    /// The outcome of the request.
     pub fn status(&self) -> Status {
         match self {
             Response::Add { status, .. }
@@ -294,7 +300,7 @@ impl Response {
 }
 
 impl Request {
-    /// The answer that says nothing but `status`, in the form that a client of this request waits for.
+    /// Builds a response that carries only `status`, in the form that the client expects for this request.
     pub fn refusal(&self, status: Status) -> Response {
         match self {
             Request::Add(AddRequest { ledger, entry, .. }) => Response::Add { status, ledger: *ledger, entry: *entry },

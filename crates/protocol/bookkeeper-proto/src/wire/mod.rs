@@ -1,17 +1,17 @@
-//! The protocol between a bookie and its clients, in both of its versions, without I/O.
+//! Both versions of the wire protocol between a bookie and its clients, without I/O.
 //!
-//! One typed pair, [`Request`] and [`Response`], serves both versions; an [`Envelope`] says in which of them a request came and
-//! therefore in which its answer goes. A server cuts frames with [`FrameCutter`], reads them with [`decode_request`] and answers
-//! with [`encode_response`]; a client does the opposite with [`encode_request`] (or [`encode_add`], for an entry that does not lie
-//! in one piece) and [`decode_response`]. What is encoded goes into an [`Output`]: small heads in one buffer, entries as the slices
-//! they are, for vectored writes. What is decoded are slices of the frame; nothing is copied.
+//! The types [`Request`] and [`Response`] serve both versions. An [`Envelope`] records the version of a request, and
+//! therefore that of its response. A server splits frames with [`FrameCutter`], decodes them with [`decode_request`]
+//! and responds with [`encode_response`]. A client uses [`encode_request`] (or [`encode_add`], for an entry whose head
+//! and payload are separate) and [`decode_response`]. Encoding writes to an [`Output`], which keeps small heads in one
+//! buffer and entries as slices, for vectored writes. Decoding returns slices of the frame and copies nothing.
 //!
 //! | bytes | content of a frame |
 //! |---|---|
 //! | 4 | length of what follows |
 //! | n | version 3: a protobuf message, which begins with `0a`; else version 0, 1 or 2: a header word, then fields (`v2`) |
 //!
-//! There is no handshake: each frame tells its version by its first byte. All integers are big-endian.
+//! There is no handshake: the first byte of each frame identifies its version. All integers are big-endian.
 
 mod availability;
 mod frame;
@@ -46,7 +46,7 @@ use crate::EntryBuf;
 /// The first byte of a frame of version 3: field 1 of a protobuf message, with a length.
 const V3_FIRST_BYTE: u8 = 0x0a;
 
-/// Why the bytes of a frame are no message. A server closes the connection: whoever sends such a thing does not speak the protocol.
+/// Why a frame is not a valid message. A server closes the connection, because the peer does not speak the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
     #[error("frame of {frame_bytes} bytes is larger than the limit of {limit_bytes}")]
@@ -63,19 +63,20 @@ pub enum WireError {
     WrongLength { message: &'static str, number: u32, len: usize, expected: usize },
 }
 
-/// The message has no form in the version that was asked for; nothing was written.
+/// The message cannot be expressed in the requested protocol version. Nothing was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{what} cannot be said in version {version} of the protocol")]
+#[error("{what} is not supported in version {version} of the bookie protocol")]
 pub struct NotInVersion {
     pub what: &'static str,
     pub version: u8,
 }
 
-/// Reads the body of a frame that a client sent.
+/// Decodes the body of a frame that a client sent.
 ///
-/// What it does not look at: whether ids, keys and versions make sense. See [`Envelope::is_supported`] and [`Request::Unknown`].
+/// Ids, keys and versions are not validated; see [`Envelope::is_supported`] and [`Request::Unknown`].
+///
 /// # Errors
-/// [`WireError`]: close the connection.
+/// [`WireError`]; the caller must close the connection.
 pub fn decode_request(frame: Bytes) -> Result<RequestFrame, WireError> {
     match frame.first() {
         Some(&V3_FIRST_BYTE) => v3::decode_request(&frame),
@@ -94,8 +95,10 @@ pub fn decode_response(frame: Bytes) -> Result<ResponseFrame, WireError> {
 }
 
 /// Appends the frame of a request.
+///
 /// # Errors
-/// [`NotInVersion`]: version 2 knows ADD, READ, BATCH_READ and AUTH; version 3 all but BATCH_READ.
+/// [`NotInVersion`]: version 2 supports only ADD, READ, BATCH_READ and AUTH, and version 3 everything except
+/// BATCH_READ.
 pub fn encode_request(frame: &RequestFrame, out: &mut Output) -> Result<(), NotInVersion> {
     match frame.envelope {
         Envelope::V2 { version } => v2::encode_request(version, frame, out),
@@ -103,7 +106,7 @@ pub fn encode_request(frame: &RequestFrame, out: &mut Output) -> Result<(), NotI
     }
 }
 
-/// Appends the frame of an ADD whose entry's head and payload lie apart. `add.body` is not looked at.
+/// Appends the frame of an ADD whose entry has a separate head and payload. `add.body` is ignored.
 pub fn encode_add(envelope: Envelope, priority: u32, add: &AddRequest, entry: &EntryBuf, out: &mut Output) {
     match envelope {
         Envelope::V2 { version } => v2::encode_add(version, priority, add, entry.head(), entry.payload(), out),
@@ -112,8 +115,10 @@ pub fn encode_add(envelope: Envelope, priority: u32, add: &AddRequest, entry: &E
 }
 
 /// Appends the frame of a response.
+///
 /// # Errors
-/// [`NotInVersion`], as for [`encode_request`]: never for the answer to a request that came in the same envelope.
+/// [`NotInVersion`], as for [`encode_request`]. This never happens for the response to a request that came in the same
+/// envelope.
 pub fn encode_response(envelope: Envelope, response: &Response, out: &mut Output) -> Result<(), NotInVersion> {
     match envelope {
         Envelope::V2 { version } => v2::encode_response(version, response, out),

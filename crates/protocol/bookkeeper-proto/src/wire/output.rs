@@ -1,14 +1,15 @@
-//! What is to be written to a socket: encoded heads in one buffer, entries as slices between them.
+//! The write buffer of a connection: encoded heads in one buffer, with entries as slices between them.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Payloads up to this size are copied behind their head: below it, a copy costs less than two more slices in a vectored write.
+/// Payloads up to this size are copied after their head, because such a copy costs less than two more slices in a
+/// vectored write.
 const COPY_LIMIT: usize = 512;
 
-/// Memory for heads that is kept while there is nothing to write.
+/// The capacity of the head buffer that is kept while there is nothing to write.
 const KEPT_WHEN_EMPTY: usize = 16 << 10;
 
 /// Frames to be written, in order.
@@ -18,22 +19,22 @@ const KEPT_WHEN_EMPTY: usize = 16 << 10;
 pub struct Output {
     head: BytesMut,
     parts: VecDeque<Part>,
-    /// Bytes of `head` behind the last part.
+    /// The number of bytes of `head` after the last part.
     tail: usize,
     len: usize,
 }
 
-/// Encoded bytes followed by a payload that stays where it is.
+/// A number of bytes of the head buffer, followed by a payload that is referenced rather than copied.
 #[derive(Debug)]
 struct Part {
     head: usize,
     payload: Bytes,
-    /// Whether it is no slice of a larger buffer.
+    /// Whether the payload has its own allocation, rather than being a slice of a larger buffer.
     is_own: bool,
 }
 
 impl Output {
-    /// Bytes to be written.
+    /// The number of bytes still to be written.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -42,7 +43,7 @@ impl Output {
         self.len == 0
     }
 
-    /// Copies `bytes` behind everything else.
+    /// Appends a copy of `bytes`.
     #[inline]
     pub fn put(&mut self, bytes: &[u8]) {
         self.head.extend_from_slice(bytes);
@@ -50,7 +51,7 @@ impl Output {
         self.len += bytes.len();
     }
 
-    /// Appends `payload`, copied only if that is cheaper than not to.
+    /// Appends `payload`, copying it only if it is small enough that a copy is cheaper.
     #[inline]
     pub fn payload(&mut self, payload: &Bytes) {
         if payload.len() <= COPY_LIMIT {
@@ -61,8 +62,8 @@ impl Output {
         self.parts.push_back(Part { head, payload: payload.clone(), is_own: false });
     }
 
-    /// Fills `slices` with the next bytes to write and returns how many slices are used: at least one, if there is something to
-    /// write and room for two slices.
+    /// Fills `slices` with the next bytes to write and returns how many slices were used. That is at least one if there
+    /// is something to write and `slices` has at least two elements.
     pub fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let mut used = 0;
         let mut head = &self.head[..];
@@ -86,10 +87,10 @@ impl Output {
         used
     }
 
-    /// Forgets `written` bytes.
+    /// Drops the first `written` bytes, which the socket has accepted.
     ///
     /// # Panics
-    /// If that is more than [`Output::len`].
+    /// If `written` is more than [`Output::len`].
     pub fn advance(&mut self, mut written: usize) {
         assert!(written <= self.len, "wrote {written} bytes of {}", self.len);
         self.len -= written;
@@ -113,7 +114,8 @@ impl Output {
         }
     }
 
-    /// Copies payloads out of the buffers they are slices of, each once: a peer that reads slowly must not keep those.
+    /// Copies each payload, once, out of the buffer that it is a slice of, so that a slow peer does not keep those
+    /// buffers alive.
     pub fn unpin(&mut self) {
         for part in self.parts.iter_mut().filter(|part| !part.is_own) {
             part.payload = Bytes::copy_from_slice(&part.payload);
@@ -121,14 +123,14 @@ impl Output {
         }
     }
 
-    /// Gives back the memory kept for the next frames; for a connection that has fallen silent.
+    /// Releases the memory kept for future frames. Call this when a connection has become idle.
     pub fn release_memory(&mut self) {
         if self.is_empty() {
             *self = Output::default();
         }
     }
 
-    /// Everything in one piece. Copies; for tests and for rare messages.
+    /// Copies everything into one buffer. For tests and rare messages.
     pub fn to_bytes(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(self.len);
         let mut head = &self.head[..];

@@ -1,4 +1,5 @@
-//! Protobuf by hand, for the messages that are read or written once per entry: no allocation, bytes stay slices.
+//! A hand-written protobuf codec for the messages that are read or written once per entry. It does not allocate, and
+//! bytes fields stay slices.
 
 use super::WireError;
 
@@ -7,7 +8,7 @@ pub(super) struct Reader<'a> {
     rest: &'a [u8],
 }
 
-/// One field as it lies on the wire.
+/// One field as encoded on the wire.
 #[derive(Clone, Copy)]
 pub(super) struct Field<'a> {
     pub(super) number: u32,
@@ -29,7 +30,8 @@ impl<'a> Reader<'a> {
         Reader { rest: message }
     }
 
-    /// The next field, or `None` at the end of the message. Groups, which no message here ever had, are refused.
+    /// Returns the next field, or `None` at the end of the message. Protobuf groups, which this protocol has never
+    /// used, are refused.
     #[inline]
     pub(super) fn next_field(&mut self) -> Result<Option<Field<'a>>, WireError> {
         if self.rest.is_empty() {
@@ -146,7 +148,7 @@ impl Fields {
         self.int(number, value as u64);
     }
 
-    /// The key and length before `len` bytes, which somebody else writes.
+    /// Writes the key and length of a bytes field. The caller writes the `len` bytes of content.
     #[inline]
     pub(super) fn bytes_key(&mut self, number: u32, len: usize) {
         self.varint(u64::from(number) << 3 | 2);

@@ -1,10 +1,12 @@
-/// How a bookie says what became of a request.
+//! The status codes of the bookie protocol, and their numbers in both versions.
+
+/// The outcome of a request, as a bookie reports it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Status {
     Ok,
-    /// A proof: the bookie has never held the ledger.
+    /// Proves that the bookie has never held the ledger.
     NoLedger,
-    /// A proof: the bookie has never acknowledged the entry.
+    /// Proves that the bookie has never acknowledged the entry.
     NoEntry,
     BadRequest,
     Io,
@@ -14,13 +16,13 @@ pub enum Status {
     Fenced,
     ReadOnly,
     TooManyRequests,
-    /// The bookie lost what it knew about the ledger: absence proves nothing.
+    /// The bookie has lost its records of the ledger, so their absence proves nothing.
     UnknownLedgerState,
-    /// A number that no version assigns, as it came.
+    /// A number that no version assigns, as received.
     Other(u32),
 }
 
-/// Number in version 2, number in version 3.
+/// Each status with its number in version 2 and its number in version 3.
 const NUMBERS: [(Status, u32, u32); 11] = [
     (Status::Ok, 0, 0),
     (Status::NoLedger, 1, 402),

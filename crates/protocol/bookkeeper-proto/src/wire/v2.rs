@@ -178,7 +178,7 @@ fn encode_read(
     let key = match (fence, version) {
         (None, _) => None,
         (Some(Fence { key: Some(key) }), 2..) => Some(key),
-        // Older bookies take no key, and ours fences nothing without one.
+        // Versions before 2 cannot carry a key, and Hulse's bookie does not fence without one.
         (Some(_), _) => return Err(NotInVersion { what: "fencing without a key", version }),
     };
     let key = key.as_ref().map_or(&[][..], |key| &key.0);

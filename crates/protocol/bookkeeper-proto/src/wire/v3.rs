@@ -1,4 +1,5 @@
-//! Version 3: protobuf. READ and ADD are read and written by hand, the rest by generated code.
+//! Version 3 of the protocol, which uses protobuf. READ and ADD are encoded and decoded by hand, and the other
+//! operations by generated code.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -60,7 +61,7 @@ impl Header {
     }
 }
 
-/// The outermost level of either message.
+/// The top-level fields of a `Request` or `Response` message.
 struct Outer<'a> {
     header: Header,
     status: Option<u32>,
@@ -200,7 +201,7 @@ fn decode_rare_request(operation: Operation, frame: Bytes) -> Result<Request, Wi
             }
             None => unknown,
         },
-        // The operation says it all; its message is empty.
+        // The operation number is enough; its message is empty.
         Operation::START_TLS => Request::StartTls,
         Operation::FORCE_LEDGER => match request.force_ledger_request {
             Some(force) => Request::ForceLedger { ledger: ledger(force.ledger_id, "ForceLedgerRequest", 1)? },
@@ -445,7 +446,7 @@ pub(super) fn decode_response(frame: &Bytes) -> Result<ResponseFrame, WireError>
     Ok(ResponseFrame { envelope: header.envelope(), response })
 }
 
-/// A response says twice what became of the request; the inner status counts where the outer one is good.
+/// A response has a status in both its outer and its inner message. The inner status applies if the outer one is OK.
 fn joined(outer: Status, inner: Option<i32>, message: &'static str) -> Result<Status, WireError> {
     let inner = Status::from_v3(required(inner, message, 1)? as u32);
     Ok(if outer.is_ok() { inner } else { outer })
@@ -559,7 +560,7 @@ fn decode_rare_response(operation: Operation, outer: Status, frame: Bytes) -> Re
 
 // ---- frames
 
-/// What stands beside the nested message.
+/// The fields that accompany the nested message in a request or a response.
 enum Outermost {
     Request { priority: u32 },
     Response { status: u32 },
