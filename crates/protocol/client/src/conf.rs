@@ -80,8 +80,8 @@ impl ClientConf {
     /// variables.
     ///
     /// # Errors
-    /// The errors of `find`, [`ConfError::Context`] if the context does not exist, and [`ConfError::Both`] if both
-    /// arguments are given. It never falls back to another cluster's configuration.
+    /// The errors of `find`, [`ConfError::Context`] if the context does not exist, and [`ConfError::FileAndContext`] if
+    /// both arguments are given. It never falls back to another cluster's configuration.
     pub fn choose(file: Option<&Path>, context: Option<&str>, variables: &[&str]) -> Result<Self, ConfError> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let name = match (file, context, variable("HULSE_CONTEXT")) {

@@ -104,6 +104,14 @@ fn decompress_zstd(payload: &[u8], out: &mut [u8]) -> Result<usize, String> {
 const ZSTD_MAX_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
 
 /// Returns the window size that a zstd frame header requests (RFC 8878, 3.1.1.1).
+///
+/// | bytes | content |
+/// |--|--|
+/// | 4 | magic |
+/// | 1 | descriptor: bits 7-6 length of the content size, bit 5 "single segment", bits 1-0 length of the dictionary id |
+/// | 1 | exponent (5 bits) and mantissa (3 bits) of the window; only if not single segment |
+/// | 0, 1, 2 or 4 | dictionary id |
+/// | 0, 1, 2, 4 or 8 | content size; with a single segment this is the window |
 fn zstd_window_bytes(frame: &[u8]) -> Option<u64> {
     let rest = frame.strip_prefix(&[0x28, 0xb5, 0x2f, 0xfd])?;
     let (descriptor, rest) = rest.split_first()?;

@@ -1,4 +1,11 @@
 //! Broker entry metadata: the prefix of a stored entry that records its arrival time and the index of its last message.
+//!
+//! | bytes | content |
+//! |--|--|
+//! | 2 | magic `0e02` |
+//! | 4 | size |
+//! | n | `BrokerEntryMetadata` |
+//! | … | the client's payload block |
 
 use bytes::{Buf, Bytes};
 

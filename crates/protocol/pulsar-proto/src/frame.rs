@@ -1,3 +1,16 @@
+//! Framing: splits a byte stream into commands, and handles the payload block that follows SEND and MESSAGE.
+//!
+//! | bytes | content | checksummed |
+//! |--|--|--|
+//! | 4 | total size (of what follows) | |
+//! | 4 | command size | |
+//! | n | `BaseCommand` | |
+//! | 2 | magic `0e01`, absent from very old clients together with the checksum | no |
+//! | 4 | CRC32C | no |
+//! | 4 | metadata size | yes |
+//! | m | `MessageMetadata` | yes |
+//! | … | payload | yes |
+//!
 //! The last five rows are the [`PayloadBlock`], which is stored verbatim as the entry and sent verbatim in MESSAGE.
 
 use std::ops::Range;

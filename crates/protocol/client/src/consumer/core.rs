@@ -86,7 +86,7 @@ pub(super) enum Effect {
     Redeliver(Vec<MessageIdData>),
     /// Wake the receivers, because a message or an error is available.
     Arrived,
-    /// Call [`Core::on_time`] no later than this time.
+    /// Call [`ConsumerStateMachine::on_time`] no later than this time.
     WakeAt(Instant),
     /// The connection is lost: subscribe again, or stop if the consumer is closed.
     Reconnect,
@@ -156,7 +156,8 @@ impl Core {
     }
 
     /// Handles a successful subscription on a new connection. Undelivered messages will be sent again, and the server
-    /// holds no permits. `sent_consumer_epoch` is the value of [`rewinds`](Self::rewinds) when SUBSCRIBE was sent.
+    /// holds no permits. `sent_consumer_epoch` is the value of [`consumer_epoch`](Self::consumer_epoch()) when
+    /// SUBSCRIBE was sent.
     pub(super) fn connected(&mut self, epoch: u64, told: Option<u64>, out: &mut Vec<Effect>) {
         if self.is_closed() {
             return;

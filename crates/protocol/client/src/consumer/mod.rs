@@ -238,6 +238,9 @@ impl Consumer {
     }
 
     /// Acknowledges a message. The acknowledgement is sent with the next group.
+    ///
+    /// # Errors
+    /// [`AckError::Closed`], [`AckError::OtherTopic`].
     pub fn acknowledge(&self, id: MessageId) -> Result<(), AckError> {
         self.part(id)?.acknowledge(id)
     }
@@ -252,6 +255,9 @@ impl Consumer {
 
     /// Acknowledges a message and all earlier messages of its partition. The acknowledgement is sent with the next
     /// group.
+    ///
+    /// # Errors
+    /// [`AckError::NotCumulative`] on shared and key_shared subscriptions; [`AckError::Closed`], [`AckError::OtherTopic`].
     pub fn acknowledge_cumulative(&self, id: MessageId) -> Result<(), AckError> {
         if self.is_shared {
             return Err(AckError::NotCumulative);
@@ -272,6 +278,9 @@ impl Consumer {
     }
 
     /// Negatively acknowledges a message. The message and its whole batch are redelivered after the redelivery delay.
+    ///
+    /// # Errors
+    /// [`AckError::Closed`], [`AckError::OtherTopic`].
     pub fn negative_acknowledge(&self, id: MessageId) -> Result<(), AckError> {
         self.part(id)?.negative_acknowledge(id)
     }
@@ -308,6 +317,9 @@ impl Consumer {
     }
 
     /// Like [`unsubscribe`](Self::unsubscribe), but borrows the consumer, which receives no further messages.
+    ///
+    /// # Errors
+    /// As [`unsubscribe`](Self::unsubscribe).
     pub async fn unsubscribe_all(&self) -> Result<(), AckError> {
         for part in &self.parts {
             part.unsubscribe().await?;

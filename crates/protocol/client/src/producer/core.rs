@@ -64,7 +64,7 @@ pub(super) enum Effect<W> {
         payload: Bytes,
     },
     Done(Done<W>),
-    /// Call [`Core::on_time`] no later than this time.
+    /// Call [`ProducerStateMachine::on_time`] no later than this time.
     WakeAt(Instant),
     /// The connection is no longer usable: reopen the producer, or stop if it is closed.
     Reconnect,
