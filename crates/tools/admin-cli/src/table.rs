@@ -11,7 +11,7 @@
 //! hidden                               the following verbs are not listed in the help
 //! ```
 //!
-//! What is indented belongs to the verb:
+//! Indented lines belong to the verb above them:
 //!
 //! ```text
 //! -s --long KIND[=DEFAULT|!]  ABOUT    an option, `!`: required; its value is named after the first long name

@@ -38,6 +38,9 @@ const COMMON: [Opt; 4] = [
 
 impl Invocation {
     /// Parses the arguments after `hulse shell`.
+    ///
+    /// # Errors
+    /// [`Failure::Usage`]: an unknown command or option, or an option without its value.
     pub fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Invocation, Failure> {
         let arguments: Vec<String> = arguments.into_iter().collect();
         let (mut conf, mut sets, mut formats) = (None, Vec::new(), Formats::default());

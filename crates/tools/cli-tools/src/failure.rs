@@ -1,4 +1,4 @@
-//! What went wrong, in one line, and what to do about it in the next.
+//! The tools' error type. An error is printed as one line, followed by a hint on how to fix it.
 
 use std::error::Error;
 use std::io::ErrorKind;
@@ -9,7 +9,7 @@ use pulsar_proto::TopicName;
 use pulsar_proto::proto::ServerError;
 use thiserror::Error as ThisError;
 
-/// Why a tool could not do its work.
+/// The reason why a tool failed.
 #[derive(Debug, ThisError)]
 pub(crate) enum Failure {
     #[error(transparent)]
@@ -26,10 +26,10 @@ pub(crate) enum Failure {
     Receive(#[from] ReceiveError),
     #[error("cannot {doing} {path}")]
     File { doing: &'static str, path: String, source: std::io::Error },
-    /// What was asked for makes no sense; the text says what would.
+    /// The arguments are invalid. The text describes the expected usage.
     #[error("{0}")]
     Usage(String),
-    /// It began, but did not come to its end.
+    /// The run started but did not complete.
     #[error("{0}")]
     Run(String),
     #[error("cannot start")]
@@ -37,7 +37,7 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// The error with its causes and, where there is one, the way out.
+    /// Formats the error with its causes and, if there is one, a hint on how to fix it.
     pub(crate) fn explain(&self) -> String {
         let mut text = chain(self);
         if let Some(way_out) = way_out(self) {
@@ -48,7 +48,7 @@ impl Failure {
     }
 }
 
-/// An error and its causes on one line, outermost first; a cause that the line before ends with is not said twice.
+/// Formats an error and its causes on one line, outermost first. A cause is skipped if the text already ends with it.
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -75,18 +75,18 @@ fn way_out(failure: &Failure) -> Option<String> {
     let OpenError::Request { source, topic, .. } = open else { return None };
     match source {
         RequestError::Connect(ConnectError::Connect { source, .. }) => {
-            let other_address = "name another address with -u pulsar://HOST:6650.";
+            let other_address = "specify another address with -u pulsar://HOST:6650.";
             Some(match source.kind() {
                 ErrorKind::ConnectionRefused => {
                     format!(
-                        "Nothing listens there. Start a server, for example with `hulse standalone`, or {other_address}"
+                        "Nothing is listening at that address. Start a server, for example with `hulse standalone`, or {other_address}"
                     )
                 }
-                _ => format!("If it is not the right one, {other_address}"),
+                _ => format!("If the address is wrong, {other_address}"),
             })
         }
         RequestError::Connect(ConnectError::Handshake { .. } | ConnectError::Timeout { .. }) => Some(
-            "The binary protocol is usually at port 6650, not at that of HTTP. A port for TLS, usually 6651, has a pulsar+ssl:// address."
+            "The binary protocol usually uses port 6650, not the HTTP port. A TLS port, usually 6651, needs a pulsar+ssl:// address."
                 .to_owned(),
         ),
         RequestError::Connect(ConnectError::Tls { source, .. }) => Some(way_out_of_tls(&source.to_string())),
@@ -97,22 +97,22 @@ fn way_out(failure: &Failure) -> Option<String> {
     }
 }
 
-/// `reason`: in the words of the TLS library.
+/// Returns the hint for a TLS error. `reason` is the message of the TLS library.
 fn way_out_of_tls(reason: &str) -> String {
     let text = if reason.contains("UnknownIssuer") {
-        "Name the PEM file with the authority of the server's certificate: --trust-cert-file FILE, or tlsTrustCertsFilePath in client.conf."
+        "Specify the PEM file with the CA certificate that signed the server's certificate: --trust-cert-file FILE, or tlsTrustCertsFilePath in client.conf."
     } else if reason.contains("not valid for name") {
-        "Use the host that the certificate names, or let any through with --tls-enable-hostname-verification=false."
+        "Use a host name that is in the server's certificate, or disable the check with --tls-enable-hostname-verification=false."
     } else if reason.contains("CertificateRequired") || reason.contains("certificate required") {
-        "Show a certificate: --auth-plugin tls --auth-params tlsCertFile:FILE,tlsKeyFile:FILE."
+        "Provide a client certificate (mTLS): --auth-plugin tls --auth-params tlsCertFile:FILE,tlsKeyFile:FILE."
     } else {
-        "Is it the port for TLS, usually 6651? A port in clear, usually 6650, has a pulsar:// address."
+        "Is this the TLS port, usually 6651? A plaintext port, usually 6650, needs a pulsar:// address."
     };
     text.to_owned()
 }
 
-/// One code has several reasons, which only the server's words tell apart: they are the same in the original. `topic`: as it was
-/// asked for, or the namespace.
+/// Returns the hint for a server error. One code can have several causes that only `message` distinguishes; Hulse and
+/// Pulsar use the same messages. `topic` is the requested topic or namespace.
 fn way_out_of_refusal(code: ServerError, message: &str, topic: &str) -> Option<String> {
     let create = |path: &str| format!("curl -X PUT http://HOST:8080/admin/v2/{path}");
     let name = TopicName::parse(topic).ok();
@@ -122,7 +122,7 @@ fn way_out_of_refusal(code: ServerError, message: &str, topic: &str) -> Option<S
                 let namespace = name.namespace_str();
                 let tenant = namespace.split('/').next().unwrap_or_default();
                 format!(
-                    "Create the namespace first, and before it its tenant, unless that is there:\n{} \
+                    "Create the namespace first (and its tenant, if that does not exist):\n{} \
                      -H 'Content-Type: application/json' -d '{{\"allowedClusters\":[\"standalone\"]}}'\n{}",
                     create(&format!("tenants/{tenant}")),
                     create(&format!("namespaces/{namespace}")),
@@ -139,23 +139,21 @@ fn way_out_of_refusal(code: ServerError, message: &str, topic: &str) -> Option<S
                 .to_owned()
         }
         ServerError::ConsumerBusy => {
-            "Somebody else consumes from this subscription. Close that consumer, choose another subscription, or use the same type \
-             (for example Shared) on both sides."
+            "Another consumer is connected to this subscription. Close that consumer, choose another subscription, or use the same type (for example Shared) for both."
                 .to_owned()
         }
         ServerError::ProducerBusy if message.contains("max producers") => {
             "Close another producer, or raise maxProducersPerTopic of the server or the namespace.".to_owned()
         }
         ServerError::ProducerBusy if message.contains("already connected") => {
-            "Choose another name with --producer-name, or none: the server then gives one.".to_owned()
+            "Choose another name with --producer-name, or omit it so that the server assigns one.".to_owned()
         }
         ServerError::AuthenticationError => {
-            "Show credentials that the server takes, for example a token: --auth-plugin token --auth-params file:///PATH, or authPlugin and \
-             authParams in client.conf."
+            "Provide credentials that the server accepts, for example a token: --auth-plugin token --auth-params file:///PATH, or authPlugin and authParams in client.conf."
                 .to_owned()
         }
         ServerError::AuthorizationError => {
-            "Ask whoever looks after the namespace for the right to do it, or come with other credentials (--auth-plugin, --auth-params)."
+            "Ask the namespace's administrator for permission, or use other credentials (--auth-plugin, --auth-params)."
                 .to_owned()
         }
         _ => return None,

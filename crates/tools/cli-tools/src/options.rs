@@ -1,12 +1,13 @@
-//! The original's options of one dash and several letters, which no parser of ours knows.
+//! Rewrites Pulsar's program names and its single-dash options with several letters (such as `-st`), which clap cannot
+//! parse.
 
 use std::ffi::OsString;
 use std::path::Path;
 
-/// The original's name and ours.
+/// Pairs of Pulsar's short option and the equivalent long option.
 type Names = &'static [(&'static str, &'static str)];
 
-/// By tool and subcommand; empty: it has none.
+/// The options by tool and subcommand. The subcommand is empty for a tool that has none.
 const OPTIONS: [(&str, &str, Names); 9] = [
     (
         "standalone",
@@ -75,11 +76,12 @@ const OPTIONS: [(&str, &str, Names); 9] = [
     ("perf", "read", &[("-cf", "--conf-file"), ("-time", "--test-duration"), ("-ioThreads", "--num-io-threads")]),
 ];
 
-/// What the original's programs are here: so a link to this binary can have their names. `pulsar` and `bookkeeper` are followed by
-/// commands that this binary has, too.
+/// Pulsar's program names and the equivalent subcommands, so that a symlink to this binary can replace each program.
+/// `pulsar` and `bookkeeper` need no entry, because this binary has their subcommands.
 const PROGRAMS: [(&str, &str); 3] = [("pulsar-admin", "admin"), ("pulsar-client", "client"), ("pulsar-perf", "perf")];
 
-/// Names the command that the program's own name stands for.
+/// Inserts the subcommand that corresponds to the program name, if the binary was invoked under the name of a Pulsar
+/// tool.
 pub fn called_as(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     let name = arguments.first().and_then(|path| Path::new(path).file_name());
@@ -89,7 +91,8 @@ pub fn called_as(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString>
     arguments
 }
 
-/// Replaces them by their long forms; everything else stays as it is. `-st Shared` and `-st=Shared` both work.
+/// Replaces Pulsar's multi-letter short options with their long forms and leaves all other arguments unchanged. Both
+/// `-st Shared` and `-st=Shared` work.
 pub fn long_options(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     let is = |argument: Option<&OsString>, name: &str| argument.is_some_and(|argument| argument == name);
@@ -144,7 +147,7 @@ mod tests {
             "hulse initialize-cluster-metadata -c x -uw u",
             "hulse initialize-cluster-metadata -c x --web-service-url u",
         );
-        // Another command's, and another program's.
+        // Options of another subcommand or tool are left unchanged.
         check("hulse perf read -st x", "hulse perf read -st x");
         check("hulse standalone -time", "hulse standalone -time");
         check("hulse standalone -nfw -nss", "hulse standalone --no-functions-worker --no-stream-storage");

@@ -1,10 +1,10 @@
-//! At which times something that happens at a fixed rate is due.
+//! Computes the due times of events that occur at a fixed rate.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The n-th is due at `start + n / rate`, whatever happened before: a late one does not delay those behind it.
+/// A fixed-rate schedule. Event `n` is due at `start + n / rate`, so a late event does not delay later ones.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pace {
     start: Instant,
@@ -12,17 +12,17 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// `None`: as fast as possible.
+    /// Creates a schedule. Returns `None`, meaning no rate limit, if `per_second` is not positive.
     pub(crate) fn new(start: Instant, per_second: f64) -> Option<Self> {
         (per_second > 0.0).then_some(Pace { start, per_second })
     }
 
-    /// `index` counts from 0.
+    /// Returns the due time of event `index`, counted from 0.
     pub(crate) fn due(&self, index: u64) -> Instant {
         self.start + Duration::from_secs_f64(index as f64 / self.per_second)
     }
 
-    /// How many are due at `now`.
+    /// Returns the number of events that are due by `now`.
     pub(crate) fn due_by(&self, now: Instant) -> u64 {
         let elapsed = now.saturating_duration_since(self.start).as_secs_f64();
         (elapsed * self.per_second) as u64 + 1

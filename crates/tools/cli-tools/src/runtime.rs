@@ -1,4 +1,4 @@
-//! What every tool needs around its work: a runtime, and a way to be stopped.
+//! The runtime, signal handling and wall clock that the tools share.
 
 use std::future::Future;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -7,28 +7,28 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 
-/// Runs on this thread.
+/// Runs `work` to completion on a new single-threaded runtime.
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Start)?;
     runtime.block_on(work)
 }
 
-/// Somebody wants the tool to stop: SIGINT or SIGTERM.
+/// Listens for a request to stop (SIGINT or SIGTERM).
 pub(crate) struct Stop {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl Stop {
-    /// From now on these signals do not end the process.
+    /// Installs the signal handlers. From then on, these signals no longer terminate the process.
     pub(crate) fn listen() -> Result<Self, Failure> {
         let listen = |kind| signal(kind).map_err(Failure::Start);
         Ok(Stop { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
     }
 
-    /// Completes with the next signal.
+    /// Waits for the next signal.
     pub(crate) async fn requested(&mut self) {
-        // Either means the same.
+        // Both signals have the same meaning.
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
@@ -36,7 +36,7 @@ impl Stop {
     }
 }
 
-/// Milliseconds since 1970.
+/// Returns the current Unix time in milliseconds.
 #[expect(clippy::disallowed_methods, reason = "compared with what producers wrote into messages")]
 pub(crate) fn wall_clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);

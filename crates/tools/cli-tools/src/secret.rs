@@ -1,10 +1,10 @@
-//! Secrets on a command line.
+//! A wrapper for secrets given on the command line.
 
 use std::convert::Infallible;
 use std::fmt;
 use std::str::FromStr;
 
-/// Text that is not shown, whoever prints it.
+/// A string whose `Debug` output is redacted.
 #[derive(Clone)]
 pub(crate) struct Secret(pub(crate) String);
 

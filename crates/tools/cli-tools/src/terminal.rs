@@ -1,14 +1,14 @@
-//! Standard output and standard error, whose reader may leave at any time: `hulse keys | head`.
+//! Prints to standard output and standard error without panicking when the pipe is closed, as in `hulse keys | head`.
 
 use std::io::Write as _;
 
-/// Prints a line, or several, to standard output. `false`: nobody reads it any more.
+/// Prints `text` and a newline to standard output. Returns `false` if the write fails because the pipe is closed.
 pub fn say(text: &str) -> bool {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{text}").and_then(|()| out.flush()).is_ok()
 }
 
-/// Prints a line, or several, to standard error. If nobody reads it there is nobody to tell.
+/// Prints `text` and a newline to standard error. Write errors are ignored, because there is nowhere to report them.
 pub fn complain(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }

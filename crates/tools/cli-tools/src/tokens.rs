@@ -1,4 +1,5 @@
-//! `hulse tokens`: keys, and the tokens that they sign. Options, output and exit codes are those of the original's `pulsar tokens`.
+//! `hulse tokens`: creates signing keys, and creates and validates JWTs. Options, output and exit codes match `pulsar
+//! tokens`.
 
 mod java;
 
@@ -20,27 +21,27 @@ use crate::terminal::{complain, say};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create a secret key, for servers that check tokens with the key that signs them
+    /// Create a symmetric secret key, which both signs and verifies tokens
     CreateSecretKey(CreateSecretKey),
-    /// Create a private key, which signs tokens, and its public one, which checks them
+    /// Create a key pair: a private key that signs tokens and a public key that verifies them
     CreateKeyPair(CreateKeyPair),
-    /// Create a token
+    /// Create a token (JWT)
     Create(Create),
-    /// Show what a token says, without checking it
+    /// Show the header and claims of a token without validating it
     Show(Token),
-    /// Check a token with a key, and show what it says
+    /// Validate a token with a key and show its claims
     Validate(Validate),
 }
 
 #[derive(Debug, Args)]
 pub struct CreateSecretKey {
-    /// Algorithm that the key is for: HS256, HS384 or HS512
+    /// Signature algorithm of the key: HS256, HS384 or HS512
     #[arg(short = 'a', long, value_name = "NAME", default_value = "HS256", value_parser = SECRETS)]
     signature_algorithm: String,
-    /// File for the key, readable by its owner only; else it goes to standard output
+    /// Output file, readable only by its owner [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     output: Option<String>,
-    /// Write it as text, in base64
+    /// Encode the key as base64 text
     #[arg(short, long)]
     base64: bool,
 }
@@ -50,13 +51,13 @@ const SECRETS: [&str; 3] = ["HS256", "HS384", "HS512"];
 
 #[derive(Debug, Args)]
 pub struct CreateKeyPair {
-    /// Algorithm that the keys are for
+    /// Signature algorithm of the keys
     #[arg(short = 'a', long, value_name = "NAME", default_value = "RS256", value_parser = PAIRS)]
     signature_algorithm: String,
-    /// File for the private key, readable by its owner only
+    /// Output file for the private key, readable only by its owner
     #[arg(long, value_name = "FILE")]
     output_private_key: String,
-    /// File for the public key: tokenPublicKey of servers
+    /// Output file for the public key, which servers use as tokenPublicKey
     #[arg(long, value_name = "FILE")]
     output_public_key: String,
 }
@@ -67,30 +68,31 @@ Example:
   hulse tokens create-secret-key --output secret.key
   hulse tokens create --secret-key file:///path/secret.key --subject alice --expiry-time 30d > alice.token")]
 pub struct Create {
-    /// Algorithm that signs; without it the kind and length of the key decide
+    /// Signature algorithm [default: derived from the type and length of the key]
     #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRETS.iter().chain(&PAIRS)))]
     signature_algorithm: Option<String>,
-    /// Role that the token proves
+    /// Subject of the token: the role that it authenticates
     #[arg(short, long, value_name = "ROLE")]
     subject: String,
-    /// How long the token holds, such as 90s, 30m, 1h, 3d, 2w or 10y; without it for ever
+    /// Lifetime of the token, such as 90s, 30m, 1h, 3d, 2w or 10y [default: no expiry]
     #[arg(short, long, value_name = "TIME", value_parser = relative_time)]
     expiry_time: Option<Duration>,
-    /// File with the secret key that signs; also file:///PATH, data:;base64,TEXT, or base64 text, which others can read in the list of
-    /// processes
+    /// Secret key for signing: a file path, file:///PATH, data:;base64,TEXT, or base64 text. Inline keys are visible to
+    /// other users in the process list
     #[arg(long, value_name = "KEY")]
     secret_key: Option<Secret>,
-    /// File with the private key that signs, or as for --secret-key
+    /// Private key for signing, in any form that --secret-key accepts
     #[arg(long, value_name = "KEY")]
     private_key: Option<Secret>,
-    /// More for the header of the token, such as kid=KEY; may be repeated
+    /// Additional token header, such as kid=KEY; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
     headers: Vec<(String, String)>,
 }
 
 #[derive(Debug, Args)]
 pub struct Token {
-    /// The token; others can read it in the list of processes, --token-file and the variable TOKEN keep it from them
+    /// The token. It is visible to other users in the process list; use --token-file or the TOKEN variable to avoid
+    /// that
     #[arg(value_name = "TOKEN")]
     token: Option<Secret>,
     /// Read the token from standard input
@@ -103,20 +105,20 @@ pub struct Token {
 
 #[derive(Debug, Args)]
 pub struct Validate {
-    /// Algorithm that the key has to be good for
+    /// Signature algorithm that the key must support
     #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRETS.iter().chain(&PAIRS)))]
     signature_algorithm: Option<String>,
     #[command(flatten)]
     token: Token,
-    /// File with the secret key, or as for `create`
+    /// Secret key, in any form that `create` accepts
     #[arg(long, value_name = "KEY")]
     secret_key: Option<Secret>,
-    /// File with the public key, or as for `create`
+    /// Public key, in any form that `create` accepts
     #[arg(long, value_name = "KEY")]
     public_key: Option<Secret>,
 }
 
-/// 0: done; 1: not done, and standard error says why.
+/// Runs `hulse tokens`. The exit code is 0 on success, or 1 with the reason on standard error.
 pub fn run(command: &Command) -> ExitCode {
     let done = match command {
         Command::CreateSecretKey(arguments) => create_secret_key(arguments),
@@ -127,7 +129,7 @@ pub fn run(command: &Command) -> ExitCode {
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        // As the original says it.
+        // Like `pulsar tokens`, print usage errors without a prefix.
         Err(Failure::Usage(text)) => {
             complain(&text);
             ExitCode::FAILURE
@@ -241,11 +243,11 @@ impl Token {
     }
 }
 
-/// Readable by its owner only, also where a file was there before.
+/// Writes a file that only its owner can read, even if the file already existed.
 fn write_secret(path: &str, bytes: &[u8]) -> Result<(), Failure> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        // A device, such as /dev/stdout, keeps what it has.
+        // Do not change the permissions of a device such as /dev/stdout.
         if file.metadata()?.is_file() {
             file.set_permissions(Permissions::from_mode(0o600))?;
         }
@@ -263,7 +265,7 @@ fn usage(text: &str) -> Failure {
     Failure::Usage(text.to_owned())
 }
 
-/// A number and its unit; seconds without one.
+/// Parses a number with a time unit. Without a unit, the number is in seconds.
 fn relative_time(text: &str) -> Result<Duration, String> {
     let expected = || format!("expected a number and s, m, h, d, w or y, such as 30d, not `{text}`");
     let digits = text.trim_end_matches(|char: char| char.is_ascii_alphabetic());
@@ -285,7 +287,7 @@ fn header(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-#[expect(clippy::disallowed_methods, reason = "tokens end at a time of the world")]
+#[expect(clippy::disallowed_methods, reason = "token expiry is a wall-clock time")]
 fn now() -> SystemTime {
     SystemTime::now()
 }

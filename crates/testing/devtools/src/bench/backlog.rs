@@ -1,4 +1,5 @@
-//! Backlogs: read by our own load, or written and read by the tools that come with a server.
+//! Backlog benchmarks: draining a backlog with the built-in load generator, or writing and reading one with a server's
+//! own tools.
 
 use http_client::Method;
 
@@ -12,7 +13,7 @@ use crate::run::{self, Failed, block_on};
 pub(crate) fn drain(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
     let messages = plan.messages_of(megabytes);
     block_on(patiently("filling", plan.fill(messages)))?;
-    // What writing has left to do is not a cost of reading.
+    // Let background work from the writes finish, so that it is not counted as a cost of reading.
     std::thread::sleep(plan.warmup);
     let meter = Meter::start(&plan.target.pids)?;
     block_on(patiently("draining", plan.drain(messages)))?;
@@ -24,7 +25,7 @@ pub(crate) fn drain(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
     Ok(figures)
 }
 
-/// `hulse perf`, by the time from its start to its end.
+/// Runs `hulse perf` and computes the rates from its total run time.
 pub(crate) fn hulse_tools(plan: &Plan, megabytes: u64, binary: &str) -> Result<Figures, Failed> {
     let (Plan { name, size, target, .. }, messages) = (plan, plan.messages_of(megabytes));
     block_on(async {
@@ -42,7 +43,7 @@ pub(crate) fn hulse_tools(plan: &Plan, megabytes: u64, binary: &str) -> Result<F
     Ok(figures)
 }
 
-/// Kafka's tools, by the rates that they print: without the start of Java and the joining of a group.
+/// Runs Kafka's tools and uses the rates that they print, which exclude JVM startup and joining the consumer group.
 pub(crate) fn kafka_tools(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
     let (Plan { name, size, .. }, address, messages) = (plan, &plan.target.address, plan.messages_of(megabytes));
     block_on(patiently("creating the topic", kafka::create(plan)))?;
@@ -59,7 +60,7 @@ pub(crate) fn kafka_tools(plan: &Plan, megabytes: u64) -> Result<Figures, Failed
     Ok(figures)
 }
 
-/// The number that a field of the last line begins with.
+/// Parses the number at the start of field `field` of the last line.
 fn rate(said: &str, field: usize) -> Option<f64> {
     said.lines().last()?.split(", ").nth(field)?.split(' ').next()?.parse().ok()
 }

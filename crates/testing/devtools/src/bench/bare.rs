@@ -1,4 +1,5 @@
-//! A connection of Pulsar's protocol without a client around it: no timers, no tasks, no large buffers.
+//! A minimal connection that speaks the Pulsar protocol without a full client: no timers, no tasks and no large
+//! buffers.
 
 use bytes::BytesMut;
 use pulsar_proto::frame::{DEFAULT_MAX_MESSAGE_BYTES, encode_command};
@@ -10,14 +11,14 @@ use tokio::net::TcpStream;
 use crate::run::{Failed, failed};
 
 pub(crate) struct Bare {
-    /// Leaves in one write when the next command is waited for.
+    /// Encoded commands that are sent in one write at the next receive.
     pub(crate) unsent: BytesMut,
     received: BytesMut,
     socket: TcpStream,
 }
 
 impl Bare {
-    /// A connection with producer 0 on `topic`.
+    /// Connects and creates producer 0 on `topic`.
     pub(crate) async fn producing(address: &str, topic: String) -> Result<Self, Failed> {
         let socket = connect(address.trim_start_matches("pulsar://")).await?;
         let mut bare = Bare { unsent: BytesMut::new(), received: BytesMut::new(), socket };
@@ -36,7 +37,8 @@ impl Bare {
         encode_command(command, &mut self.unsent);
     }
 
-    /// The next command that is no ping. A refusal is a failure.
+    /// Sends the queued commands and returns the next command other than a PING. An error response is returned as a
+    /// failure.
     pub(crate) async fn hear(&mut self) -> Result<Command, Failed> {
         loop {
             self.socket.write_all_buf(&mut self.unsent).await.map_err(failed)?;
@@ -44,7 +46,7 @@ impl Bare {
             match frame.map(|frame| frame.command) {
                 Some(Command::Ping(_)) => self.say(CommandPong {}),
                 Some(refusal @ (Command::Error(_) | Command::SendError(_))) => {
-                    return Err(Failed(format!("the server refuses: {refusal:?}")));
+                    return Err(Failed(format!("the server returned an error: {refusal:?}")));
                 }
                 Some(command) => return Ok(command),
                 None => {

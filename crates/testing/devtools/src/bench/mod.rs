@@ -1,8 +1,13 @@
-//! The referee: starts servers, offers each the same load, and says what it costs them.
+//! The comparison benchmark: starts servers, puts the same load on each, and reports throughput, latency and resource
+//! use.
 //!
-//! Read first: [`case::Case`] (what is offered), [`referee`] (who runs when), [`flow`] (one run), [`figures`] (the table).
-//! [`floor`] is the limit that servers are held against. [`bookie`] measures bookies over their own wire protocol.
-//! Absent on purpose: every claim about another machine.
+//! Read first: [`case::Case`] (the workload), [`runner`] (the order of runs), [`flow`] (one run) and [`figures`] (the
+//! result table). [`baseline`] is the baseline server, which only receives, fsyncs and sends. [`bookie`] benchmarks
+//! bookies over their own wire protocol. The results describe only the machine on which they were measured.
+//!
+//! - To change which cases a suite runs, start in `suites`.
+//! - To change the generated load, start in `load`.
+//! - To change what is measured, start in `flow`; to change how it is shown, in `figures`.
 
 mod backlog;
 pub(crate) mod bare;
@@ -47,60 +52,62 @@ pub(crate) use self::startup::{StartupArgs, startup};
 
 #[derive(Parser)]
 pub(crate) struct Args {
-    /// Which servers are started. None: all for a suite, else Hulse; beside a --target only what --hulse names
+    /// Servers to start [default: all for a suite, else Hulse; with --target, only the binaries given by --hulse]
     #[arg(long, value_delimiter = ',')]
     servers: Vec<Kind>,
-    /// A binary of Hulse; may be repeated to compare builds. None: built for release
+    /// Hulse binary; may be repeated to compare builds [default: a release build]
     #[arg(long, value_name = "[LABEL=]PATH")]
     hulse: Vec<String>,
-    /// A configuration key for Hulse; may be repeated
+    /// Configuration key for Hulse; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// A running server: LABEL=pulsar://HOST:PORT@PID[,PID], or pulsar+ssl://; may be repeated. Credentials and certificates: in the file
-    /// that $PULSAR_CLIENT_CONF names
+    /// Running server to benchmark: LABEL=pulsar://HOST:PORT@PID[,PID], or pulsar+ssl://; may be repeated. Credentials
+    /// and certificates are read from the file in $PULSAR_CLIENT_CONF
     #[arg(long = "target", value_name = "TARGET")]
     targets: Vec<Target>,
-    /// `rate-N`: N messages a second; `full`: as many as it takes; more, such as `full+size-100+partitions-16`, in docs/benchmarks.md
+    /// Cases to run. `rate-N`: N messages per second; `full`: maximum rate; docs/benchmarks.md lists more, such as
+    /// `full+size-100+partitions-16`
     #[arg(long, value_delimiter = ',', default_value = "rate-10000,full")]
     cases: Vec<Case>,
-    /// Sets of cases, with a table for each subject
+    /// Predefined sets of cases to run; prints one table per subject
     #[arg(long = "suite", value_delimiter = ',', conflicts_with = "cases")]
     suites: Vec<Suite>,
-    /// Where a plot of latency over time is written for each case
+    /// Directory in which to write a plot of latency over time for each case
     #[arg(long, value_name = "FOLDER")]
     plots: Option<PathBuf>,
-    /// Seconds of load on a Java server before its first case
+    /// Seconds of warm-up load on a Java server before its first case
     #[arg(long, default_value_t = 24)]
     java_warmup: u64,
-    /// Length of the measured window
+    /// Length of the measured window in seconds
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Load before the window
+    /// Seconds of warm-up load before the measured window
     #[arg(long, default_value_t = 3)]
     warmup: u64,
-    /// How often every case is run; the table shows medians
+    /// Number of times each case is run; the table shows medians
     #[arg(long, default_value_t = 1)]
     rounds: u32,
-    /// Bytes of a message
+    /// Message size in bytes
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
     size: u32,
-    /// Messages of a batch at full load (None: 100 KiB, 1000 at most); at a fixed rate a batch is what is due within 1 ms
+    /// Messages per batch at full load [default: 100 KiB, at most 1000]; at a fixed rate, a batch holds the messages
+    /// due within 1 ms
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1000))]
     batch_messages: Option<u32>,
-    /// Messages without a receipt yet, at most
+    /// Maximum number of messages awaiting a receipt
     #[arg(long, default_value_t = 10_000)]
     window: u32,
-    /// Messages the consumer lets come before it has taken the ones before
+    /// Receiver queue size of each consumer, in messages
     #[arg(long, default_value_t = 1000)]
     receiver_queue: u32,
-    /// Whether the consumer acknowledges each entry (sent in groups, as official clients do) or up to the last one
+    /// Whether consumers acknowledge individually (in groups, as official clients do) or cumulatively
     #[arg(long, value_enum, default_value_t)]
     acks: load::Acks,
 }
 
 const BATCH_BYTES: u64 = 100 << 10;
 const LARGEST_BATCH_BYTES: u64 = 4 << 20;
-/// A step that takes longer is taken for stuck.
+/// The timeout after which a step is considered stuck.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 pub(crate) fn run(args: &Args) -> Result<(), Failed> {
@@ -110,13 +117,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
             return Err(Failed(format!("a batch of {messages} x {size} bytes is larger than 4 MiB")));
         }
         if u64::from(args.window) < messages {
-            return Err(Failed("--window must hold a batch at least".to_owned()));
+            return Err(Failed("--window must be at least the number of messages in a batch".to_owned()));
         }
     }
     if let Some(done) = again_optimised("referee") {
         return done;
     }
-    // Thousands of clients take a socket each.
+    // Raise the file descriptor limit, because thousands of clients each need a socket.
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_err(failed)?;
     let contestants = args.contestants()?;
@@ -164,14 +171,14 @@ impl Args {
         Ok(all)
     }
 
-    /// Bytes of a message, and messages of a batch at full load.
+    /// Returns the message size in bytes and the number of messages per batch at full load.
     fn batch(&self, case: &Case) -> (u64, u64) {
         let size = case.size.unwrap_or(self.size.into());
         let fitting = (BATCH_BYTES / size).min(self.window.into()).clamp(1, 1000);
         (size, self.batch_messages.map_or(fitting, u64::from))
     }
 
-    /// Every run has topics of its own.
+    /// Builds the plan for one run. Every run gets its own topic names.
     fn plan(&self, case: &Case, target: Target) -> Plan {
         let (size, batch_messages) = self.batch(case);
         Plan {
@@ -194,7 +201,8 @@ pub(crate) async fn patiently<T>(what: &str, work: impl Future<Output = Result<T
     tokio::time::timeout(PATIENCE, work).await.map_err(|_| Failed(format!("{what} took more than {PATIENCE:?}")))?
 }
 
-/// A generator that was built without optimisation would take the server's CPU: the same command again, built with this profile.
+/// In a debug build, reruns the same command built with `profile` and returns its result. An unoptimized load generator
+/// would take CPU time from the server.
 fn again_optimised(profile: &str) -> Option<Result<(), Failed>> {
     if !cfg!(debug_assertions) {
         return None;
@@ -205,7 +213,7 @@ fn again_optimised(profile: &str) -> Option<Result<(), Failed>> {
     Some(run::cargo(&all))
 }
 
-#[expect(clippy::disallowed_methods, reason = "measuring is reading the clock")]
+#[expect(clippy::disallowed_methods, reason = "a benchmark must read the clock")]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }
@@ -216,14 +224,14 @@ pub(crate) fn wall_clock_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A payload that no codec and no disk can shrink.
+/// Returns a random payload that neither a codec nor a disk can compress.
 pub(crate) fn incompressible(bytes: usize) -> Bytes {
     let mut payload = vec![0; bytes];
     rand::rngs::SmallRng::seed_from_u64(0).fill_bytes(&mut payload);
     payload.into()
 }
 
-/// A thread that panicked has said so already.
+/// Locks `mutex`, ignoring poisoning: a thread that panicked has already reported it.
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! `hulse client consume`.
+//! `hulse client consume`: prints and acknowledges the messages of a subscription.
 
 use std::cell::Cell;
 
@@ -18,42 +18,42 @@ use crate::terminal::say;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  hulse client consume my-topic -s mine -n 0                 for ever, from now on
-  hulse client consume my-topic -s mine -n 10 -p Earliest    ten messages, from the first one that is kept
-  hulse client consume my-topic -s team -t Shared -n 0       sharing the messages with others
+  hulse client consume my-topic -s mine -n 0                 without end, starting with new messages
+  hulse client consume my-topic -s mine -n 10 -p Earliest    ten messages, from the oldest retained one
+  hulse client consume my-topic -s team -t Shared -n 0       sharing the messages with other consumers
   hulse client consume 'persistent://public/default/in-.*' --regex -s mine -n 0")]
 pub struct Arguments {
     /// Topic: NAME, or persistent://TENANT/NAMESPACE/NAME
     topic: String,
-    /// Subscription: it remembers what was acknowledged
+    /// Subscription name
     #[arg(short, long, value_name = "NAME")]
     subscription_name: String,
-    /// Who gets what on the subscription
+    /// Subscription type, which determines how messages are distributed among consumers
     #[arg(short = 't', long, value_name = "TYPE", value_enum, ignore_case = true, default_value_t)]
     subscription_type: Type,
-    /// Whether the subscription stays when nobody consumes from it any more
+    /// Whether the subscription is kept when it has no consumers
     #[arg(short = 'm', long, value_name = "MODE", value_enum, ignore_case = true, default_value_t)]
     subscription_mode: Mode,
-    /// Where a subscription begins that does not exist yet
+    /// Initial position of a new subscription
     #[arg(short = 'p', long, value_name = "POSITION", value_enum, ignore_case = true, default_value_t)]
     subscription_position: Position,
-    /// Messages to consume; 0: for ever
+    /// Number of messages to consume; 0: unlimited
     #[arg(short, long, value_name = "COUNT", default_value_t = 1)]
     num_messages: u64,
     #[command(flatten)]
     style: Style,
-    /// Messages a second; 0: as fast as they come
+    /// Rate limit in messages per second; 0: unlimited
     #[arg(short, long, value_name = "RATE", default_value_t = 0.0)]
     rate: f64,
-    /// The topic is a regular expression: consume from all persistent topics that it matches now
+    /// Treat the topic as a regular expression and consume from all persistent topics that currently match
     #[arg(long)]
     regex: bool,
-    /// Messages that may wait here; 0: the default of 1000
+    /// Receiver queue size in messages; 0: the default of 1000
     #[arg(short, long, value_name = "COUNT", default_value_t = 0)]
     queue_size: u32,
 }
 
-/// Named as the original names them.
+/// The subscription types, with Pulsar's names.
 #[derive(Debug, Clone, Copy, Default, ValueEnum)]
 pub(crate) enum Type {
     #[default]
@@ -145,12 +145,12 @@ async fn consume(cluster: &Cluster, arguments: &Arguments, consumed: &Cell<u64>)
             if !arguments.style.print(&message, consumed.get()) {
                 break;
             }
-            // An error would mean that it is closed, and that the next call says.
+            // An error means that the consumer is closed, which the next `receive` reports.
             let _ = consumer.acknowledge(message.id());
         }
         Ok::<(), Failure>(())
     };
-    // Stopped early is not failed; what was printed is acknowledged.
+    // An interruption is not a failure. Every printed message has been acknowledged.
     let done = tokio::select! {
         done = all => done,
         () = stop.requested() => Ok(()),
@@ -161,7 +161,7 @@ async fn consume(cluster: &Cluster, arguments: &Arguments, consumed: &Cell<u64>)
     Ok(())
 }
 
-/// Topics whose full name, with or without its domain, matches as a whole.
+/// Returns the topics whose full name matches the whole pattern. The pattern may omit the domain.
 async fn matching(client: &Client, pattern: &str) -> Result<Vec<String>, Failure> {
     let name = TopicName::parse(pattern).map_err(client::OpenError::from)?;
     let local = name.as_str();

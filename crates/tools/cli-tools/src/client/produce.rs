@@ -1,4 +1,4 @@
-//! `hulse client produce`.
+//! `hulse client produce`: sends messages given on the command line or in files.
 
 use std::cell::Cell;
 
@@ -19,29 +19,29 @@ Examples:
   hulse client produce my-topic -m 'hello,world'           two messages
   hulse client produce my-topic -m 'a, b' -s '|'            one message that holds a comma
   hulse client produce my-topic -f data.json -k user-7      a file as one message, with a key
-  hulse client produce my-topic -m tick -n 100 -r 10        a hundred times, ten a second")]
+  hulse client produce my-topic -m tick -n 100 -r 10        a hundred times, ten per second")]
 pub struct Arguments {
     /// Topic: NAME, or persistent://TENANT/NAMESPACE/NAME
     topic: String,
     /// Messages to send, split at the separator; either this or --files must be given
     #[arg(short, long, value_name = "TEXT")]
     messages: Vec<String>,
-    /// Files to send, each as one message; with commas between their paths
+    /// Comma-separated paths of files to send, each as one message
     #[arg(short, long, value_name = "PATHS", value_delimiter = ',')]
     files: Vec<String>,
-    /// How often to send all of them; at most 1000 messages altogether
+    /// Number of times to send the messages; at most 1000 messages in total
     #[arg(short, long, value_name = "TIMES", default_value_t = 1)]
     num_produce: u32,
-    /// Messages a second; 0: as fast as possible
+    /// Rate limit in messages per second; 0: unlimited
     #[arg(short, long, value_name = "RATE", default_value_t = 0.0)]
     rate: f64,
-    /// Send every message as an entry of its own
+    /// Disable batching and send every message as its own entry
     #[arg(long)]
     disable_batching: bool,
-    /// Where to split --messages
+    /// Separator at which --messages is split
     #[arg(short, long, value_name = "TEXT", default_value = ",")]
     separator: String,
-    /// Properties of each message: key=value, with commas between them
+    /// Comma-separated key=value properties to add to each message
     #[arg(short, long, value_name = "KEY=VALUE", value_delimiter = ',')]
     properties: Vec<String>,
     /// Key of each message
@@ -80,7 +80,7 @@ async fn produce(
         }
         Ok::<(), Failure>(())
     };
-    // Stopped early is not failed; what was counted has its receipt.
+    // An interruption is not a failure. Every counted message has a receipt.
     let done = tokio::select! {
         done = all => done,
         () = stop.requested() => Ok(()),
@@ -121,7 +121,7 @@ fn messages(arguments: &Arguments) -> Result<Vec<OutgoingMessage>, Failure> {
     Ok(bodies.into_iter().map(message).collect())
 }
 
-/// As Java splits: empty parts at the end are dropped, unless there is nothing else.
+/// Splits like Java's `String.split`: trailing empty parts are dropped, but at least one part remains.
 fn split<'a>(text: &'a str, separator: &str) -> Vec<&'a str> {
     if separator.is_empty() {
         return vec![text];
@@ -133,7 +133,7 @@ fn split<'a>(text: &'a str, separator: &str) -> Vec<&'a str> {
     parts
 }
 
-/// Of a key that is given twice, the last value counts.
+/// Parses `KEY=VALUE` properties. If a key is repeated, the last value wins.
 fn properties(texts: &[String]) -> Result<Vec<(String, String)>, Failure> {
     let mut properties = std::collections::BTreeMap::new();
     for text in texts {

@@ -1,4 +1,4 @@
-//! `hulse client read`.
+//! `hulse client read`: prints the messages of a topic from a given position, without a durable subscription.
 
 use std::cell::Cell;
 
@@ -17,26 +17,26 @@ use crate::terminal::say;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  hulse client read my-topic -m earliest -n 10     the first ten messages that are kept
+  hulse client read my-topic -m earliest -n 10     the ten oldest retained messages
   hulse client read my-topic -m 12:0 -i -n 1       the message 12:0 itself")]
 pub struct Arguments {
     /// Topic: NAME, or persistent://TENANT/NAMESPACE/NAME
     topic: String,
-    /// Where to begin: latest, earliest, or behind a message: LEDGER:ENTRY
+    /// Start position: latest, earliest, or after the message LEDGER:ENTRY
     #[arg(short = 'm', long, value_name = "ID", default_value = "latest", allow_hyphen_values = true)]
     start_message_id: String,
-    /// Begin with that message instead of behind it
+    /// Include the message given by --start-message-id
     #[arg(short = 'i', long)]
     start_message_id_inclusive: bool,
-    /// Messages to read; 0: for ever
+    /// Number of messages to read; 0: unlimited
     #[arg(short, long, value_name = "COUNT", default_value_t = 1)]
     num_messages: u64,
     #[command(flatten)]
     style: Style,
-    /// Messages a second; 0: as fast as they come
+    /// Rate limit in messages per second; 0: unlimited
     #[arg(short, long, value_name = "RATE", default_value_t = 0.0)]
     rate: f64,
-    /// Messages that may wait here; 0: the default of 1000
+    /// Receiver queue size in messages; 0: the default of 1000
     #[arg(short, long, value_name = "COUNT", default_value_t = 0)]
     queue_size: u32,
 }
@@ -74,7 +74,7 @@ async fn read_messages(
         }
         Ok::<(), Failure>(())
     };
-    // Stopped early is not failed.
+    // An interruption is not a failure.
     let done = tokio::select! {
         done = all => done,
         () = stop.requested() => Ok(()),
@@ -85,7 +85,7 @@ async fn read_messages(
     Ok(())
 }
 
-/// `latest`, `earliest` or `LEDGER:ENTRY`.
+/// Parses a start position: `latest`, `earliest` or `LEDGER:ENTRY`.
 pub(crate) fn position(text: &str, inclusive: bool) -> Result<StartPosition, Failure> {
     let id = || {
         let (ledger, entry) = text.split_once(':')?;

@@ -1,4 +1,4 @@
-//! Messages as text, as the original's `pulsar-client` 4.0.1 prints them.
+//! Prints messages in the format of `pulsar-client` 4.0.1.
 
 use std::fmt::Write as _;
 
@@ -6,19 +6,20 @@ use client::Message;
 
 use crate::terminal::say;
 
-/// How messages are printed.
+/// Options that control how messages are printed.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct Style {
     /// Show contents as a hex dump
     #[arg(long)]
     hex: bool,
-    /// Only count, with a line every 1000 messages
+    /// Do not print messages, only a count after every 1000
     #[arg(long)]
     hide_content: bool,
 }
 
 impl Style {
-    /// `count`: with this message. `false`: whoever read has seen enough.
+    /// Prints a message. `count` is the number of messages so far, including this one. Returns `false` if standard
+    /// output is closed.
     pub(super) fn print(self, message: &Message, count: u64) -> bool {
         match self {
             Style { hide_content: true, .. } if count.is_multiple_of(1000) => {
@@ -47,7 +48,7 @@ fn text(message: &Message, hex: bool) -> String {
     )
 }
 
-/// Sixteen bytes a line: offset, bytes, characters.
+/// Formats a hex dump with sixteen bytes per line: offset, bytes and characters.
 fn hex_dump(bytes: &[u8]) -> String {
     let mut text = String::new();
     for (index, line) in bytes.chunks(16).enumerate() {

@@ -1,4 +1,4 @@
-//! `hulse perf consume`.
+//! `hulse perf consume`: measures the throughput and end-to-end latency of consumers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,51 +20,51 @@ use crate::pace::Pace;
 Latency is the age of a message when it is received, by the clocks of producer and consumer.
 
 Examples:
-  hulse perf consume my-topic                                 exclusively, from now on
+  hulse perf consume my-topic                                 an exclusive subscription, starting with new messages
   hulse perf consume my-topic -st Shared -n 4 -ioThreads 2    four consumers share a subscription, on two cores
   hulse perf consume load -t 16 -sp Earliest -m 1000000       a million messages of 16 topics, from the first one")]
 pub struct Arguments {
     #[command(flatten)]
     common: Common,
-    /// Consumers of each subscription; one only if it is exclusive
+    /// Number of consumers per subscription; must be 1 for an exclusive subscription
     #[arg(short, long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     num_consumers: u32,
-    /// Subscriptions of each topic [short: -ns]
+    /// Number of subscriptions per topic [short: -ns]
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     num_subscriptions: u32,
-    /// Their names, with commas between them; one is numbered if there are several subscriptions [short: -ss]
+    /// Comma-separated subscription names; a single name is numbered if there are several subscriptions [short: -ss]
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "sub")]
     subscriptions: Vec<String>,
-    /// Who gets what on the subscriptions [short: -st]
+    /// Subscription type [short: -st]
     #[arg(long, value_name = "TYPE", value_enum, ignore_case = true, default_value_t)]
     subscription_type: Type,
-    /// Where subscriptions begin that do not exist yet [short: -sp]
+    /// Initial position of new subscriptions [short: -sp]
     #[arg(long, value_name = "POSITION", value_enum, ignore_case = true, default_value_t)]
     subscription_position: Position,
-    /// Messages a second, of all consumers together; 0: as fast as they come
+    /// Rate limit in messages per second across all consumers; 0: unlimited
     #[arg(short, long, value_name = "RATE", default_value_t = 0.0)]
     rate: f64,
-    /// Messages that may wait in each consumer
+    /// Receiver queue size of each consumer, in messages
     #[arg(short = 'q', long, value_name = "COUNT", default_value_t = 1000,
           value_parser = clap::value_parser!(u32).range(1..))]
     receiver_queue_size: u32,
-    /// The same for all partitions of a topic together
+    /// Total receiver queue size across all partitions of a topic, in messages
     #[arg(short = 'p', long, value_name = "COUNT", default_value_t = 50_000,
           value_parser = clap::value_parser!(u32).range(1..))]
     receiver_queue_size_across_partitions: u32,
-    /// How long acknowledgements wait for others; 0: none waits
+    /// How long acknowledgements are grouped; 0: send each one immediately
     #[arg(long, value_name = "MS", default_value_t = 100)]
     acks_delay_millis: u64,
-    /// Tell the server about acknowledged parts of batches
+    /// Acknowledge individual messages of a batch to the server
     #[arg(long)]
     batch_index_ack: bool,
-    /// Messages altogether; 0: no end
+    /// Total number of messages; 0: unlimited
     #[arg(short = 'm', long, value_name = "COUNT", default_value_t = 0)]
     num_messages: u64,
-    /// Seconds; 0: no end [short: -time]
+    /// Duration of the test in seconds; 0: unlimited [short: -time]
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     test_duration: u64,
-    /// Threads that the consumers are spread over, each with connections of its own [short: -ioThreads]
+    /// Number of threads for the consumers, each with its own connections [short: -ioThreads]
     #[arg(long, visible_alias = "num-threads", value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=1024))]
     num_io_threads: u32,
@@ -91,7 +91,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
 
 struct Plan {
     arguments: Arguments,
-    /// Topic and subscription of each consumer.
+    /// The topic and subscription of each consumer.
     seats: Vec<(String, String)>,
     left: Left,
 }

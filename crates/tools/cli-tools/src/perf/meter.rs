@@ -1,34 +1,34 @@
-//! What one thread counts, and the main thread collects.
+//! Per-thread counters that the main thread collects.
 
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 
-/// Counted since it was collected last.
+/// The measurements since the last collection.
 #[derive(Debug, Clone)]
 pub(super) struct Counts {
-    /// With a receipt, or received.
+    /// The number of messages that were confirmed by a receipt or received.
     pub(super) messages: u64,
-    /// Of their payloads.
+    /// The total payload size of the counted messages.
     pub(super) bytes: u64,
     pub(super) failed: u64,
     pub(super) acknowledged: u64,
-    /// In microseconds.
+    /// The latencies in microseconds.
     pub(super) latency: Histogram<u64>,
 }
 
-/// An hour; what takes longer counts as an hour.
+/// The largest recordable latency, one hour. Longer latencies are recorded as one hour.
 const LONGEST_US: u64 = 3_600_000_000;
 
 impl Default for Counts {
     fn default() -> Self {
-        let latency = Histogram::new_with_max(LONGEST_US, 3).expect("these bounds are ones that it takes");
+        let latency = Histogram::new_with_max(LONGEST_US, 3).expect("the histogram bounds are valid");
         Counts { messages: 0, bytes: 0, failed: 0, acknowledged: 0, latency }
     }
 }
 
 impl Counts {
     pub(super) fn record(&mut self, latency_us: u64, messages: u64) {
-        // Never an error below the bound.
+        // Recording cannot fail for values within the histogram's bounds.
         self.latency.saturating_record_n(latency_us.min(LONGEST_US), messages);
     }
 
@@ -37,12 +37,12 @@ impl Counts {
         self.bytes += other.bytes;
         self.failed += other.failed;
         self.acknowledged += other.acknowledged;
-        // The bounds are the same, so it cannot fail.
+        // Both histograms have the same bounds, so adding cannot fail.
         let _ = self.latency.add(&other.latency);
     }
 }
 
-/// Shared by one thread and the main thread, which looks once an interval.
+/// The counters of one worker thread. The main thread collects them once per interval.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     counts: Mutex<Counts>,
@@ -53,7 +53,7 @@ impl Meter {
         change(&mut self.counts.lock());
     }
 
-    /// Adds what was counted to `sum` and begins anew.
+    /// Adds the counts to `sum` and resets them.
     pub(super) fn collect(&self, sum: &mut Counts) {
         let mut counts = self.counts.lock();
         sum.add(&counts);

@@ -1,7 +1,7 @@
-//! `hulse perf`: load, and what becomes of it.
+//! `hulse perf`: generates load and measures throughput and latency.
 //!
-//! Every thread has a runtime, a client and connections of its own; they share nothing but a flag, so that a generator has
-//! as many cores as it is given. The main thread prints and ends the run.
+//! Every worker thread has its own runtime, client and connections. The threads share only a flag, so the load
+//! generator scales with the number of cores that it is given. The main thread prints the reports and ends the run.
 
 mod consume;
 mod meter;
@@ -22,47 +22,47 @@ use crate::terminal::complain;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Publish at a rate, or as fast as possible, and measure how long receipts take
+    /// Publish at a fixed rate or as fast as possible, and measure publish latency
     Produce(produce::Arguments),
-    /// Consume with subscriptions and measure how old messages are
+    /// Consume with subscriptions and measure end-to-end latency
     Consume(consume::Arguments),
-    /// Read without subscriptions and measure how old messages are
+    /// Read without subscriptions and measure end-to-end latency
     Read(read::Arguments),
 }
 
-/// Options that all of them have.
+/// The options shared by all subcommands of `hulse perf`.
 #[derive(Debug, Clone, Args)]
 struct Common {
-    /// Topics: as many as --num-topics, or one that they are all named after (NAME-0, NAME-1, …)
+    /// Topics: either --num-topics names, or one prefix for all of them (NAME-0, NAME-1, …)
     #[arg(required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Binary protocol address of the cluster; over TLS: pulsar+ssl://HOST:PORT [default: brokerServiceUrl of the configuration file, else
-    /// pulsar://localhost:6650]
+    /// Service URL of the cluster; for TLS: pulsar+ssl://HOST:PORT [default: brokerServiceUrl of the configuration
+    /// file, else pulsar://localhost:6650]
     #[arg(short = 'u', long, value_name = "URL")]
     service_url: Option<String>,
-    /// Topics
+    /// Number of topics
     #[arg(short = 't', long, visible_alias = "num-topic", value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..))]
     num_topics: u32,
-    /// Connections to each broker, of each thread
+    /// Number of connections per broker and thread
     #[arg(short = 'c', long, visible_alias = "num-connections", value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=1000))]
     max_connections: u32,
-    /// How often a line is printed
+    /// Interval between statistics lines
     #[arg(short = 'i', long, value_name = "SECONDS", default_value_t = 10,
           value_parser = clap::value_parser!(u64).range(1..))]
     stats_interval_seconds: u64,
-    /// Print lines as JSON objects: latencies in milliseconds, rates a second
+    /// Print statistics as JSON objects, with latencies in milliseconds and rates per second
     #[arg(long)]
     json: bool,
-    /// Write the latencies of every interval to this file, as HdrHistogram log
+    /// Write the latencies of every interval to this file as an HdrHistogram log
     #[arg(long, value_name = "FILE")]
     histogram_file: Option<String>,
     #[command(flatten)]
     access: Access,
 }
 
-/// 0: everything was done; 1: not everything, and standard error says why.
+/// Runs `hulse perf`. The exit code is 0 on success, or 1 with the reason on standard error.
 pub fn run(command: Command) -> ExitCode {
     let done = match command {
         Command::Produce(arguments) => produce::run(&arguments),
@@ -79,7 +79,7 @@ pub fn run(command: Command) -> ExitCode {
 }
 
 impl Common {
-    /// The full names.
+    /// Returns the full names of all topics.
     fn topics(&self) -> Result<Vec<String>, Failure> {
         let names: Result<Vec<TopicName>, _> = self.topics.iter().map(|name| TopicName::parse(name)).collect();
         let names = names.map_err(client::OpenError::from)?;
@@ -103,7 +103,7 @@ impl Common {
     }
 }
 
-/// The share of thread `index` of `count` in `all`: they differ by one at most and add up.
+/// Returns the share of `all` for thread `index` out of `count`. The shares differ by at most one and add up to `all`.
 fn share(all: u64, count: u32, index: u32) -> u64 {
     all / u64::from(count) + u64::from(u64::from(index) < all % u64::from(count))
 }

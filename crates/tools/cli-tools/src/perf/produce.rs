@@ -1,4 +1,4 @@
-//! `hulse perf produce`.
+//! `hulse perf produce`: measures the throughput and publish latency of producers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,83 +21,83 @@ use crate::terminal::complain;
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
-Latency is that of the receipt, counted from the time when the message was due: a server that falls behind cannot hide it.
+Latency is measured from the time when a message was due until its receipt, so it includes the delay when a server falls behind.
 
 Examples:
-  hulse perf produce my-topic -r 10000 -time 30              ten thousand messages a second, for 30 s
+  hulse perf produce my-topic -r 10000 -time 30              ten thousand messages per second, for 30 s
   hulse perf produce my-topic -r 0 -s 1024 -threads 2        as fast as possible, from two cores
   hulse perf produce load -t 16 -n 2 -r 50000 -z lz4         16 topics with two producers each, compressed")]
 pub struct Arguments {
     #[command(flatten)]
     common: Common,
-    /// Messages a second, of all threads together; 0: as fast as possible
+    /// Messages per second across all threads; 0: as fast as possible
     #[arg(short, long, value_name = "RATE", default_value_t = 100.0)]
     rate: f64,
-    /// Bytes of a message
+    /// Message size in bytes
     #[arg(short, long, value_name = "BYTES", default_value_t = 1024)]
     size: usize,
-    /// Producers of each topic, of each thread
+    /// Number of producers per topic and thread
     #[arg(short, long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     num_producers: u32,
-    /// Threads, each with producers and connections of its own [short: -threads]
+    /// Number of threads, each with its own producers and connections [short: -threads]
     #[arg(long, visible_alias = "num-threads", value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=1024))]
     num_test_threads: u32,
-    /// Messages without a receipt, of each producer and partition; 0: only --memory-limit counts
+    /// Maximum number of unconfirmed messages per producer and partition; 0: limited only by --memory-limit
     #[arg(short = 'o', long, value_name = "COUNT", default_value_t = 0)]
     max_outstanding: usize,
-    /// Payload bytes without a receipt, of each thread; its producers have equal shares: a number, or with K, M or G [short: -ml]
+    /// Maximum unconfirmed payload bytes per thread, shared equally by its producers; accepts K, M or G [short: -ml]
     #[arg(long, value_name = "SIZE", default_value = "64M", value_parser = bytes)]
     memory_limit: usize,
-    /// Messages altogether; 0: no end
+    /// Total number of messages; 0: unlimited
     #[arg(short = 'm', long, value_name = "COUNT", default_value_t = 0)]
     num_messages: u64,
-    /// Seconds; 0: no end [short: -time]
+    /// Duration of the test in seconds; 0: unlimited [short: -time]
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     test_duration: u64,
-    /// Seconds at the beginning that do not count for the latency
+    /// Warm-up time in seconds, during which latencies are not recorded
     #[arg(long, value_name = "SECONDS", default_value_t = 1.0)]
     warmup_time: f64,
-    /// How long a message may wait for others, in milliseconds
+    /// Maximum time that a message waits for its batch to fill, in milliseconds
     #[arg(short, long, value_name = "MS", default_value_t = 1.0)]
     batch_time_window: f64,
-    /// Messages of a batch, at most [short: -bm]
+    /// Maximum number of messages per batch [short: -bm]
     #[arg(long, value_name = "COUNT", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     batch_max_messages: u32,
-    /// Bytes of a batch, at most [short: -bb]
+    /// Maximum size of a batch in bytes [short: -bb]
     #[arg(long, value_name = "BYTES", default_value_t = 131_072, value_parser = clap::value_parser!(u32).range(1..))]
     batch_max_bytes: u32,
-    /// Send every message as an entry of its own [short: -db]
+    /// Disable batching and send every message as its own entry [short: -db]
     #[arg(long)]
     disable_batching: bool,
-    /// How batches are compressed
+    /// Compression codec
     #[arg(short = 'z', long, value_enum, ignore_case = true, default_value_t)]
     compression: Compression,
-    /// Use the lines of this file as payloads, at random
+    /// Choose each payload at random from the lines of this file
     #[arg(short = 'f', long, value_name = "FILE")]
     payload_file: Option<String>,
-    /// What ends a payload in that file; \n is a line feed
+    /// Delimiter between payloads in --payload-file; \n is a line feed
     #[arg(short = 'e', long, value_name = "TEXT", default_value = "\\n")]
     payload_delimiter: String,
-    /// Give messages keys
+    /// Generate a key for each message
     #[arg(long, value_enum, ignore_case = true)]
     message_key_generation_mode: Option<Keys>,
-    /// Give messages an event time [short: -set]
+    /// Set the event time of each message [short: -set]
     #[arg(long)]
     set_event_time: bool,
-    /// Seconds that shared and key_shared consumers do not get a message before
+    /// Delivery delay in seconds, for shared and key_shared subscriptions
     #[arg(short, long, value_name = "SECONDS", default_value_t = 0)]
     delay: u64,
-    /// First part of the producers' names; a number follows [short: -pn]
+    /// Prefix of the producer names, which is followed by a number [short: -pn]
     #[arg(long, value_name = "NAME")]
     producer_name: Option<String>,
-    /// Between name and number
+    /// Separator between the producer name and its number
     #[arg(long, value_name = "TEXT", default_value = "-")]
     separator: String,
-    /// Seconds after which a message without a receipt has failed; 0: never
+    /// Send timeout in seconds; 0: no timeout
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     send_timeout: u64,
-    /// End when a message has failed [short: -ef]
+    /// Exit when a message fails [short: -ef]
     #[arg(long)]
     exit_on_failure: bool,
 }
@@ -155,13 +155,13 @@ struct Plan {
     failed: AtomicBool,
 }
 
-/// Clock readings are shared by so many messages when there is no rate.
+/// The number of messages that share one clock reading when there is no rate limit.
 const MESSAGES_A_READING: u64 = 16;
 
 async fn produce(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     let Arguments { rate, num_messages, num_test_threads, .. } = plan.arguments;
     let client = thread.cluster.client();
-    // Tags are microseconds after this.
+    // A message's tag is its due time in microseconds after this instant.
     let epoch = Instant::now();
     let warm_at_us = Arc::new(std::sync::atomic::AtomicU64::new(u64::MAX));
     let mut producers: Vec<Producer> = Vec::new();
@@ -295,7 +295,7 @@ fn payloads(arguments: &Arguments) -> Result<Vec<Bytes>, Failure> {
     Ok(payloads)
 }
 
-/// A number of bytes, perhaps with K, M or G.
+/// Parses a number of bytes with an optional suffix K, M or G.
 fn bytes(text: &str) -> Result<usize, String> {
     let unit = text.chars().last().map_or(' ', |unit| unit.to_ascii_uppercase());
     let shift = match unit {

@@ -1,4 +1,4 @@
-//! `hulse perf read`.
+//! `hulse perf read`: measures the throughput and end-to-end latency of readers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,28 +20,28 @@ use crate::pace::Pace;
 Latency is the age of a message when it is read, by the clocks of producer and reader.
 
 Examples:
-  hulse perf read my-topic                        everything, from the first message that is kept
-  hulse perf read my-topic -m latest -time 60     what comes within a minute")]
+  hulse perf read my-topic                        everything, from the oldest retained message
+  hulse perf read my-topic -m latest -time 60     new messages, for one minute")]
 pub struct Arguments {
     #[command(flatten)]
     common: Common,
-    /// Messages a second, of all readers together; 0: as fast as they come
+    /// Rate limit in messages per second across all readers; 0: unlimited
     #[arg(short, long, value_name = "RATE", default_value_t = 0.0)]
     rate: f64,
-    /// Where to begin: earliest, latest, or behind a message: LEDGER:ENTRY
+    /// Start position: earliest, latest, or after the message LEDGER:ENTRY
     #[arg(short = 'm', long, value_name = "ID", default_value = "earliest", allow_hyphen_values = true)]
     start_message_id: String,
-    /// Messages that may wait in each reader
+    /// Receiver queue size of each reader, in messages
     #[arg(short = 'q', long, value_name = "COUNT", default_value_t = 1000,
           value_parser = clap::value_parser!(u32).range(1..))]
     receiver_queue_size: u32,
-    /// Messages altogether; 0: no end
+    /// Total number of messages; 0: unlimited
     #[arg(short, long, value_name = "COUNT", default_value_t = 0)]
     num_messages: u64,
-    /// Seconds; 0: no end [short: -time]
+    /// Duration of the test in seconds; 0: unlimited [short: -time]
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     test_duration: u64,
-    /// Threads that the readers are spread over, each with connections of its own [short: -ioThreads]
+    /// Number of threads for the readers, each with its own connections [short: -ioThreads]
     #[arg(long, visible_alias = "num-threads", value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=1024))]
     num_io_threads: u32,

@@ -1,4 +1,4 @@
-//! What consumers and readers of a run have in common.
+//! The receive loop shared by `hulse perf consume` and `hulse perf read`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,19 +13,20 @@ use crate::pace::Pace;
 use crate::runtime::wall_clock_ms;
 use crate::terminal::complain;
 
-/// Messages that a whole run still may take.
+/// The number of messages that the whole run may still receive.
 #[derive(Debug)]
 pub(super) struct Left {
     left: Option<AtomicU64>,
 }
 
 impl Left {
-    /// 0: no end.
+    /// Creates a budget of `messages`. 0 means unlimited.
     pub(super) fn new(messages: u64) -> Self {
         Left { left: (messages > 0).then(|| AtomicU64::new(messages)) }
     }
 
-    /// Whether this message counts, and whether it is the last one.
+    /// Takes one message from the budget. Returns whether the message is within the budget and whether the budget is
+    /// now used up.
     fn take(&self) -> (bool, bool) {
         let Some(left) = &self.left else { return (true, false) };
         match left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) {
@@ -35,10 +36,11 @@ impl Left {
     }
 }
 
-/// How often a consumer without messages looks whether the run is over.
+/// How often an idle consumer checks whether the run is over.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Takes messages until the run is over. `next` waits for one; `keep` is given each that counts.
+/// Receives messages until the run is over. `next` waits for a message. `keep` is called for each message within the
+/// budget and returns whether it acknowledged the message.
 pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
     control: &Control,
     meter: &Meter,
@@ -52,7 +54,7 @@ pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
     while !control.is_over() {
         if let Some(pace) = pace {
             let due = pace.due(index);
-            // In steps, so that the end is noticed.
+            // Sleep in short steps, so that the end of the run is noticed.
             if due > Instant::now() {
                 sleep_until(due.min(Instant::now() + LOOK)).await;
                 continue;
@@ -69,7 +71,7 @@ pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
         };
         let (counts, is_last) = left.take();
         if counts {
-            // Publish times are milliseconds, and so may be the readings of the clock between messages of one batch.
+            // Publish times have millisecond precision, so consecutive messages of a batch can share one clock reading.
             if index % 8 == 0 || now_ms < message.publish_time_ms() {
                 now_ms = wall_clock_ms();
             }

@@ -1,4 +1,4 @@
-//! The lines of the original's `pulsar-perf` 4.0.1, or the same as JSON.
+//! Formats statistics as `pulsar-perf` 4.0.1 does, or as JSON.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -12,7 +12,7 @@ use serde_json::json;
 use super::meter::Counts;
 use crate::failure::Failure;
 
-/// Whose lines.
+/// The subcommand whose output format is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Produce,
@@ -23,7 +23,7 @@ pub(super) enum Kind {
 const QUANTILES: [(&str, f64); 6] =
     [("med", 0.5), ("95pct", 0.95), ("99pct", 0.99), ("99.9pct", 0.999), ("99.99pct", 0.9999), ("99.999pct", 0.99999)];
 
-/// `total`: messages from the beginning.
+/// Formats the statistics of one interval. `total` is the number of messages since the start of the run.
 pub(super) fn interval(kind: Kind, json: bool, counts: &Counts, total: u64, took: Duration) -> String {
     if json {
         return object("interval", counts, total, took);
@@ -44,7 +44,7 @@ pub(super) fn interval(kind: Kind, json: bool, counts: &Counts, total: u64, took
     }
 }
 
-/// Of the whole run.
+/// Formats the statistics of the whole run.
 pub(super) fn aggregated(kind: Kind, json: bool, counts: &Counts, took: Duration) -> String {
     if json {
         return object("aggregated", counts, counts.messages, took);
@@ -72,7 +72,7 @@ struct Rates {
 }
 
 impl Rates {
-    /// Mega is 1024² here, as in the original.
+    /// Computes per-second rates. As in `pulsar-perf`, a megabit is 1024² bits.
     fn of(counts: &Counts, took: Duration) -> Self {
         let per_second = |count: u64| count as f64 / took.as_secs_f64().max(1e-9);
         Rates {
@@ -84,7 +84,8 @@ impl Rates {
     }
 }
 
-/// In milliseconds. Ages of messages are whole ones: publish times are.
+/// Formats latencies in milliseconds. End-to-end latencies are whole milliseconds, because publish times have that
+/// precision.
 fn latency(kind: Kind, histogram: &Histogram<u64>, quantiles: usize) -> String {
     let ms = |us: u64| us as f64 / 1e3;
     let show = |us: u64| match kind {
@@ -127,7 +128,7 @@ fn object(kind: &str, counts: &Counts, total: u64, took: Duration) -> String {
     .to_string()
 }
 
-/// Writes the latencies of every interval to a file that the tools of HdrHistogram read.
+/// Writes the latencies of every interval to a file in the HdrHistogram log format.
 pub(super) struct HistogramLog {
     path: String,
     out: BufWriter<File>,
@@ -143,7 +144,7 @@ impl HistogramLog {
         Ok(log)
     }
 
-    /// `start`: since the beginning of the run.
+    /// Writes one interval. `start` is its offset from the start of the run.
     pub(super) fn write(&mut self, counts: &Counts, start: Duration, took: Duration) -> Result<(), Failure> {
         let mut serializer = V2DeflateSerializer::new();
         let write = IntervalLogWriterBuilder::new()
@@ -217,7 +218,7 @@ mod tests {
             log.write(&counts(), Duration::from_secs(second), Duration::from_secs(1)).unwrap();
         }
         let text = std::fs::read(&path).unwrap();
-        // Its own legend is one that this reader does not know; Java's reader skips it.
+        // Remove the legend line, which Java's reader skips but this reader does not recognize.
         let text: Vec<u8> =
             text.split_inclusive(|byte| *byte == b'\n').filter(|line| line[0] != b'"').flatten().copied().collect();
         let intervals = IntervalLogIterator::new(&text).filter(|entry| matches!(entry, Ok(LogEntry::Interval(_))));

@@ -1,4 +1,4 @@
-//! A run: threads that work, a main thread that reports.
+//! Runs the worker threads of `hulse perf` and reports their statistics from the main thread.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::runtime::{self, Stop};
 use crate::terminal::{complain, say};
 
-/// What a thread is given.
+/// The context of one worker thread.
 #[derive(Clone)]
 pub(super) struct Thread {
     pub(super) index: u32,
@@ -26,19 +26,19 @@ pub(super) struct Thread {
     pub(super) control: Control,
 }
 
-/// How threads begin together and end together.
+/// Synchronizes the start and the end of all worker threads.
 #[derive(Clone)]
 pub(super) struct Control {
     over: Arc<AtomicBool>,
-    /// The time when the run begins, once everybody is ready.
+    /// The start time of the run, set once all threads are ready.
     begin: watch::Receiver<Option<Instant>>,
     ready: std::sync::mpsc::Sender<()>,
 }
 
 impl Control {
-    /// Says that this thread is ready and waits for all others. Returns when the run began.
+    /// Signals that this thread is ready and waits for all others. Returns the start time of the run.
     pub(super) async fn begin(&mut self) -> Instant {
-        // The main thread listens for as long as threads are not ready; else the run is over.
+        // The main thread receives until all threads are ready. If the send fails, the run is already over.
         let _ = self.ready.send(());
         match self.begin.wait_for(Option::is_some).await {
             Ok(begin) => begin.unwrap_or_else(Instant::now),
@@ -50,17 +50,17 @@ impl Control {
         self.over.load(Ordering::Relaxed)
     }
 
-    /// Ends the run of all threads.
+    /// Ends the run for all threads.
     pub(super) fn end(&self) {
         self.over.store(true, Ordering::Relaxed);
     }
 }
 
-/// How long threads may take to end after the run is over: receipts that are under way.
+/// How long threads may wait for outstanding receipts after the run is over.
 const LAST_RECEIPTS: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(10);
 
-/// Runs `work` on so many threads, reports every interval and at the end. `limit`: how long.
+/// Runs `work` on `threads` threads, and reports after every interval and at the end. `limit` is the maximum duration.
 pub(super) fn run<F>(
     kind: Kind,
     common: &Common,
@@ -85,7 +85,7 @@ where
         let work = work.clone();
         let body = move || {
             let control = thread.control.clone();
-            // A thread that fails ends the run of all.
+            // A thread that fails ends the run for all threads.
             runtime::block_on(work(thread)).inspect_err(|_| control.end())
         };
         let name = format!("perf-{index}");
@@ -93,7 +93,7 @@ where
     }
     let Control { over, ready, .. } = control;
     drop(ready);
-    // Ends when all are ready, or when one has failed and dropped its end.
+    // Wait until all threads are ready, or until one has failed and dropped its sender.
     for _ in 0..threads {
         if is_ready.recv().is_err() {
             break;
@@ -108,15 +108,15 @@ where
         true => running.into_iter().try_for_each(|thread| {
             thread.join().unwrap_or_else(|_| Err(Failure::Run("a thread of the generator panicked".to_owned())))
         }),
-        false => Err(Failure::Run("it was over before the server had answered everything".to_owned())),
+        false => Err(Failure::Run("the run ended before the server had responded to all requests".to_owned())),
     };
-    // What failed before it began has nothing to tell but why.
+    // A run that failed before any message prints only its error.
     let is_heard = (end.is_ok() || total.counts.messages > 0)
         && say(&report::aggregated(kind, common.json, &total.counts, total.took));
-    // Whoever has left with the figures needs no advice on them.
+    // If standard output is closed, the hint about the statistics is pointless.
     if is_heard && total.counts.messages > 0 && total.counts.latency.is_empty() {
         complain(
-            "hulse perf: it was over within the warm-up, so no latency counts. With --warmup-time 0 every message counts.",
+            "hulse perf: the run ended during the warm-up, so no latency was recorded. Use --warmup-time 0 to record every message.",
         );
     }
     end
@@ -133,12 +133,12 @@ struct Watching<'a> {
 struct Total {
     counts: Counts,
     took: Duration,
-    /// All threads have ended.
+    /// Whether all threads have finished.
     complete: bool,
 }
 
 impl Watching<'_> {
-    /// Until the threads are done.
+    /// Reports every interval until the threads finish or the wait for them times out.
     async fn report(
         &self,
         limit: Option<Duration>,
@@ -165,7 +165,7 @@ impl Watching<'_> {
                 if !done && !gives_up {
                     let line = report::interval(self.kind, self.common.json, &counts, total.messages, now - last);
                     if !say(&line) {
-                        // Whoever read has seen enough.
+                        // Standard output is closed, so end the run.
                         self.over.store(true, Ordering::Relaxed);
                     }
                 }
@@ -177,10 +177,10 @@ impl Watching<'_> {
             if done || gives_up {
                 return Ok(Total { counts: total, took: now - self.start, complete: done });
             }
-            // Both only wake us, or say that it is over: nothing is lost when one is dropped.
+            // Both branches only wake this loop or mark the run as over, so nothing is lost when one is dropped.
             tokio::select! {
                 () = stop.requested() => {
-                    // Asked twice, the last receipts are not waited for.
+                    // After a second signal, do not wait for outstanding receipts.
                     if self.over.swap(true, Ordering::Relaxed) {
                         give_up = Some(now);
                     }

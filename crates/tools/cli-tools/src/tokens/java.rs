@@ -1,10 +1,10 @@
-//! JSON as Java prints the same objects: `{sub=alice, exp=1798148706}`.
+//! Formats JSON as Java's `toString` formats the same objects: `{sub=alice, exp=1798148706}`.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-/// In the order in which it is written. `None`: it is no JSON.
+/// Formats `json`, keeping the order of its fields. Returns `None` if it is not valid JSON.
 pub(super) fn text(json: &[u8]) -> Option<String> {
     serde_json::from_slice(json).ok().map(|Text(text)| text)
 }
@@ -39,7 +39,7 @@ impl<'de> Visitor<'de> for AnyValue {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<String, E> {
-        // With a point, also where nothing follows it.
+        // `Debug` always prints a decimal point, as Java does.
         Ok(format!("{value:?}"))
     }
 

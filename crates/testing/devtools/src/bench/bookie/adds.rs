@@ -1,4 +1,5 @@
-//! Adds from one thread: each answer sends the next one, so that a number of writers costs no threads and no wake-ups of its own.
+//! Generates adds from a single thread. Each response triggers the next add, so more writers need no extra threads or
+//! wake-ups.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -16,12 +17,13 @@ use crate::bench::latencies::Latencies;
 use crate::bench::{incompressible, locked, wall_clock_ms};
 use crate::run::Failed;
 
-/// At a fixed rate, what is due is sent that often.
+/// The interval at which due adds are sent at a fixed rate.
 const TICK: Duration = Duration::from_millis(1);
-/// How long everything under way may take to be answered after the load has ended.
+/// How long to wait for in-flight adds after the load has ended.
 const DRAIN: Duration = Duration::from_secs(30);
 
-/// Entries written to ledgers in turn: the n-th one is entry `n / ledgers` of ledger `first + n % ledgers`.
+/// Describes the entries that were written round-robin: add number `n` is entry `n / ledgers` of ledger `first + n %
+/// ledgers`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Written {
     pub(super) first_ledger: i64,
@@ -30,7 +32,7 @@ pub(super) struct Written {
     pub(super) size: u32,
 }
 
-/// What was measured.
+/// The measurements of the adds in the measured window.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Outcome {
     pub(super) latencies: Latencies,
@@ -39,7 +41,7 @@ pub(super) struct Outcome {
     pub(super) window: Duration,
 }
 
-/// A load on one bookie, to be started once.
+/// A load generator for one bookie. It can be started only once.
 pub(super) struct Load {
     inner: Arc<Inner>,
 }
@@ -59,9 +61,9 @@ struct Inner {
     stop_after: AtomicU64,
     started: Instant,
     is_measured: AtomicBool,
-    /// When a load at a fixed rate began.
+    /// The start time of a fixed-rate load.
     rate_since: OnceLock<Instant>,
-    /// Something that a waiting task should look at has happened.
+    /// Wakes the task that waits for the load to finish or fail.
     wake: Notify,
     state: Mutex<State>,
 }
@@ -92,7 +94,7 @@ impl Load {
                 payload,
                 writers,
                 rate,
-                // No run meets the ledgers of another one.
+                // Derive the ledger ids from the clock, so that no two runs share a ledger.
                 first_ledger: (wall_clock_ms() as i64) << 20,
                 ledgers: ledgers.max(1),
                 sent: AtomicU64::new(0),
@@ -117,7 +119,7 @@ impl Load {
         }
     }
 
-    /// Writes so many entries and waits for all of them.
+    /// Writes `entries` entries and waits for all responses.
     pub(super) async fn until(&self, entries: u64) -> Result<(), Failed> {
         self.inner.stop_after.store(entries.max(1), Ordering::Relaxed);
         self.start();
@@ -128,19 +130,19 @@ impl Load {
         self.check()
     }
 
-    /// Lets the load go on for a while.
+    /// Lets the load run for `duration`, returning early if an add fails.
     pub(super) async fn for_a_while(&self, duration: Duration) -> Result<(), Failed> {
         let failed = async {
             while locked(&self.inner.state).failed.is_none() {
                 self.inner.wake.notified().await;
             }
         };
-        // Its end is what is hoped for.
+        // The timeout is the normal outcome.
         let _ = timeout(duration, failed).await;
         self.check()
     }
 
-    /// Begins or ends what counts.
+    /// Starts or ends the measured window.
     pub(super) fn measure(&self, is_measured: bool) {
         self.inner.is_measured.store(is_measured, Ordering::Relaxed);
         let mut state = locked(&self.inner.state);
@@ -151,7 +153,7 @@ impl Load {
         }
     }
 
-    /// Sends no more and waits for what is under way.
+    /// Stops sending and waits for the adds in flight.
     pub(super) async fn stop(&self) -> Result<(), Failed> {
         self.inner.stop_after.store(0, Ordering::Relaxed);
         let drained = async {
@@ -190,7 +192,7 @@ impl Inner {
         self.sent.load(Ordering::Relaxed) < self.stop_after.load(Ordering::Relaxed)
     }
 
-    /// Sends the next entry, which was due at that time.
+    /// Sends the next entry. Its latency is measured from `due`.
     fn send(&self, due: Instant) {
         if !self.may_send() {
             return;
@@ -202,13 +204,14 @@ impl Inner {
         let entry = EntryId((number / self.ledgers) as i64);
         let length = (entry.0 as u64 + 1) * self.payload.len() as u64;
         let header = EntryHeader { ledger, entry, last_add_confirmed: entry.previous(), length };
-        // Bookies look at no digest, so none is computed.
+        // Bookies do not verify digests, so none is computed.
         let bytes = EntryBuf::new(&header, &Digester::Dummy, b"", self.payload.clone(), self.payload_crc);
         let owner = self.micros(due);
         self.bookie.add(AddOp { ledger, entry, key: self.key, recovery: false, bytes, owner, seat: Seat(0) }, &sink);
     }
 
-    /// Sends what is due by now, as far as there are writers for it. What has to wait counts from when it was due.
+    /// Sends all adds that are due, up to the limit of writers. The latency of a delayed add is measured from when it
+    /// was due.
     fn send_due(&self, rate: u64) {
         let Some(since) = self.rate_since.get() else { return };
         let due = since.elapsed().as_secs_f64() * rate as f64;

@@ -1,4 +1,4 @@
-//! What the disk alone does: `fio` with a sync after each write, into a file that is already written.
+//! Measures the raw disk with `fio`, which overwrites an existing file and calls fdatasync after each write.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -11,10 +11,10 @@ use crate::run::{self, Failed};
 
 const FILE_BYTES: usize = 256 << 20;
 const BLOCK: u64 = 4096;
-/// What a bookie's log needs beside the payload of an entry, roughly.
+/// The approximate per-entry overhead in a bookie's log.
 const OVERHEAD_BYTES: u64 = 64;
 
-/// Write and sync together.
+/// The combined latency of one write and its fsync.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sync {
     pub(super) bytes: u64,
@@ -22,10 +22,10 @@ pub(super) struct Sync {
     pub(super) p99: Duration,
 }
 
-/// As many bytes per sync as all writers have under way; `None` if there is no fio on this machine.
+/// Runs fio with as many bytes per fsync as all writers have in flight. Returns `None` if fio is not installed.
 pub(super) fn run(folder: &str, case: Case, seconds: u64) -> Result<Option<Sync>, Failed> {
     if Command::new("fio").arg("--version").output().is_err() {
-        eprintln!("fio is not installed: no line of it");
+        eprintln!("fio is not installed: skipping the disk comparison");
         return Ok(None);
     }
     let path = Path::new(folder).join("bench-bookie.fio");
@@ -62,10 +62,11 @@ fn measure(path: &Path, bytes: u64, seconds: u64) -> Result<Sync, Failed> {
     ];
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let text = run::output("fio", &arguments)?;
-    parse(&text, bytes).ok_or_else(|| Failed("cannot understand what fio printed".to_owned()))
+    parse(&text, bytes).ok_or_else(|| Failed("cannot parse the output of fio".to_owned()))
 }
 
-/// The percentiles of the write and of the sync are added up: an upper bound of that of both, since the slow ones need not meet.
+/// Parses fio's report and adds the write and fsync percentiles. The sum is an upper bound, because slow writes and
+/// slow fsyncs need not coincide.
 fn parse(json: &[u8], bytes: u64) -> Option<Sync> {
     let report: serde_json::Value = serde_json::from_slice(json).ok()?;
     let job = report.get("jobs")?.get(0)?;

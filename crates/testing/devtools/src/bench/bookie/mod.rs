@@ -1,9 +1,9 @@
-//! Figures of bookies over their wire protocol, ours or others: adds at several sizes and numbers of writers, reads that catch
-//! up, and what both cost the server.
+//! Benchmarks Hulse or Java bookies over their wire protocol: adds with several sizes and numbers of writers, catch-up
+//! reads, and the server's resource use.
 //!
-//! Read first: [`Args`], then `adds` (the generator: one thread, every answer sends the next add) and `table`.
-//! Absent on purpose: metadata and ensembles. Bookies take adds for ledgers that no metadata knows; their garbage collection
-//! deletes them later.
+//! Read first: [`Args`], then `adds` (the single-threaded load generator, in which each response triggers the next add)
+//! and `table`. The benchmark deliberately uses no metadata and no ensembles. Bookies accept adds for ledgers without
+//! metadata, and their garbage collection deletes those later.
 
 mod adds;
 mod fio;
@@ -24,57 +24,58 @@ use crate::run::Failed;
 
 #[derive(Parser)]
 pub(crate) struct Args {
-    /// A running bookie: LABEL=HOST:PORT@PID[,PID]; the first one is compared with each other one
+    /// Running bookie to benchmark: LABEL=HOST:PORT@PID[,PID]; the others are compared with the first
     #[arg(long = "target", value_name = "TARGET", required = true)]
     targets: Vec<Target>,
-    /// Bytes of an entry's payload
+    /// Payload sizes of an entry in bytes
     #[arg(long, value_delimiter = ',', default_value = "1024")]
     sizes: Vec<u32>,
-    /// Adds without an answer yet
+    /// Numbers of adds in flight
     #[arg(long, value_delimiter = ',', default_value = "1,8,64")]
     writers: Vec<u32>,
-    /// Connections; a ledger uses one of them
+    /// Number of connections; each ledger uses one of them
     #[arg(long, default_value_t = 1)]
     connections: u16,
-    /// Ledgers that the entries go to in turn
+    /// Number of ledgers, which are written round-robin
     #[arg(long, default_value_t = 1)]
     ledgers: u32,
-    /// Adds per second instead of as many as the writers get through; latency then counts from when an add was due
+    /// Fixed rate in adds per second instead of the maximum; latency is then measured from when an add was due
     #[arg(long)]
     rate: Option<u64>,
-    /// Length of the measured window
+    /// Length of the measured window in seconds
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Load before the window
+    /// Seconds of warm-up load before the measured window
     #[arg(long, default_value_t = 2)]
     warmup: u64,
-    /// How often everything is run, all targets in turn; the table shows medians
+    /// Number of times each case is run on each target; the table shows medians
     #[arg(long, default_value_t = 1)]
     rounds: u32,
     #[arg(long, value_enum, default_value_t)]
     protocol: Version,
-    /// Readers that catch up while the adds go on
+    /// Number of catch-up readers that run concurrently with the adds
     #[arg(long, default_value_t = 0)]
     readers: u32,
-    /// What all readers together read, in MB (10^6 bytes) a second
+    /// Total read rate of all readers in MB (10^6 bytes) per second
     #[arg(long, default_value_t = 100)]
     read_rate: u64,
-    /// MB written before, for the readers
+    /// MB to write in advance for the readers
     #[arg(long, default_value_t = 1000)]
     read_from: u64,
-    /// Read so many of the ledgers back afterwards, one after the other, each from its first entry to its last
+    /// Afterwards, read this many ledgers back sequentially, each from its first entry to its last
     #[arg(long, value_name = "LEDGERS", num_args = 0..=1, default_missing_value = "1")]
     catch_up: Option<u32>,
-    /// Seconds before that, in which the bookie can sort what was written
+    /// Seconds to wait before --catch-up, so that the bookie can sort the written entries
     #[arg(long, requires = "catch_up", default_value_t = 0)]
     settle: u64,
-    /// Before that, drop the page cache (needs root)
+    /// Drop the page cache before --catch-up (needs root)
     #[arg(long, requires = "catch_up")]
     drop_caches: bool,
-    /// Count also what a block device was made to write, by anybody: its name in /sys/block
+    /// Also count the bytes that any process writes to this block device (its name in /sys/block)
     #[arg(long)]
     device: Option<String>,
-    /// A folder on the bookies' disk: `fio --fdatasync=1` writes as much per sync there, into a file that is already written
+    /// Directory on the bookies' disk in which `fio --fdatasync=1` overwrites a file with the same number of bytes per
+    /// fsync, for comparison
     #[arg(long)]
     fio: Option<String>,
 }
@@ -98,21 +99,21 @@ impl Version {
         RemoteConfig {
             protocol: self.protocol(),
             channels: usize::from(connections),
-            // The number of writers is the bound.
+            // The number of writers already limits the bytes in flight.
             max_add_bytes: usize::MAX,
             ..RemoteConfig::default()
         }
     }
 }
 
-/// One line of the table: what is offered.
+/// One workload: an entry size and a number of writers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Case {
     size: u32,
     writers: u32,
 }
 
-/// What one run of a case has shown.
+/// The measurements of one run of a case.
 #[derive(Debug, Clone)]
 struct Figures {
     adds: Outcome,

@@ -1,4 +1,4 @@
-//! Readers that are behind: one alone as fast as it goes, or several at a rate beside the adds.
+//! Catch-up readers: a single one at full speed, or several at a fixed rate concurrently with the adds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,13 +15,14 @@ use super::adds::Written;
 use crate::bench::process::Usage;
 use crate::run::Failed;
 
-/// What one request of a reader alone asks for.
+/// The request size of the single full-speed reader.
 const READ_BYTES: usize = 1 << 20;
 
-/// The same for readers beside adds: about what a broker's dispatcher reads at once (`dispatcherMaxReadBatchSize`: 100 entries).
+/// The request size of the rate-limited readers, which is about what a broker's dispatcher reads at once
+/// (`dispatcherMaxReadBatchSize`: 100 entries).
 const PACED_READ_BYTES: usize = 128 << 10;
 
-/// Ledgers read from their first entry to their last.
+/// The measurements of reading ledgers from their first entry to their last.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CatchUp {
     pub(super) bytes: u64,
@@ -29,7 +30,8 @@ pub(super) struct CatchUp {
     pub(super) cpu: Duration,
 }
 
-/// Reads so many of the ledgers, one after the other: far from each other, so that none profits from what another one had read.
+/// Reads `ledgers` of the written ledgers sequentially. They are chosen far apart, so that none benefits from data read
+/// for another.
 pub(super) async fn catch_up(
     address: &str,
     config: &RemoteConfig,
@@ -49,19 +51,20 @@ pub(super) async fn catch_up(
     Ok(CatchUp { bytes, took, cpu: (Usage::of(pids)? - before).cpu })
 }
 
-/// Makes reads come from the disk.
+/// Drops the page cache, so that reads go to the disk.
 pub(super) fn drop_caches() -> Result<(), Failed> {
     crate::run::command("sync", &[], &[])?;
     std::fs::write("/proc/sys/vm/drop_caches", "3")
         .map_err(|error| Failed(format!("cannot drop the page cache: {error} (needs root)")))
 }
 
-/// Whole rounds over the ledgers: what each of them has at least.
+/// Returns the number of entries that every written ledger has at least.
 fn entries_of(written: Written) -> u64 {
     written.entries / written.ledgers
 }
 
-/// Payload bytes of entries 0 up to `entries`, `at_once` in one request; asks `go_on` after each answer.
+/// Reads the first `entries` entries with up to `at_once` bytes per request, and returns their payload size. Stops
+/// early if `go_on` returns false after a response.
 async fn read_ledger<F: Future<Output = bool>>(
     bookie: &RemoteBookie,
     ledger: LedgerId,
@@ -83,7 +86,7 @@ async fn read_ledger<F: Future<Output = bool>>(
     Ok(bytes)
 }
 
-/// Readers on a thread of their own, one a ledger, that begin again at the end.
+/// Readers that run on their own thread, one per ledger. Each starts over when it reaches the end.
 pub(super) struct Readers {
     shared: Arc<Shared>,
     thread: JoinHandle<Result<(), Failed>>,
@@ -95,8 +98,8 @@ struct Shared {
 }
 
 impl Readers {
-    /// `bytes_per_second`: of all of them together. They begin one after the other, so that they do not all ask at the same moment
-    /// for ever.
+    /// Starts the readers. `bytes_per_second` is their combined rate. Their starts are staggered, so that their
+    /// requests do not always coincide.
     pub(super) fn start(
         address: &str,
         config: &RemoteConfig,
