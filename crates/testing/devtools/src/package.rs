@@ -1,6 +1,6 @@
-//! What users install: a binary that needs nothing of its host, as an archive, a Debian package and a container image.
+//! Builds the release packages: a statically linked binary in a tar archive, a Debian package and a container image.
 //!
-//! The files beside the binary lie in `packaging/`. No package tool and no container engine is needed.
+//! The files that accompany the binary are in `packaging/`. No packaging tool or container engine is needed.
 
 mod debian;
 mod image;
@@ -19,17 +19,17 @@ use crate::run::{self, Failed, command, failed};
 
 #[derive(Parser)]
 pub(crate) struct Args {
-    /// Packs this one instead of building one
+    /// Package this binary instead of building one
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
-    /// Where the packages go. None: `packages` in the build folder
+    /// Output directory [default: `packages` in the build directory]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Names by which the binary is the original's tool.
+/// The names of Pulsar's tools, which are installed as symlinks to the binary.
 const OTHER_NAMES: [&str; 3] = ["pulsar-admin", "pulsar-client", "pulsar-perf"];
 
 pub(crate) fn run(args: &Args) -> Result<(), Failed> {
@@ -50,7 +50,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Linked with the C library's own static archive: as fast as any, with the same allocator.
+/// Builds a binary that links glibc statically. It is as fast as the dynamic build and uses the same allocator.
 fn static_binary() -> Result<PathBuf, Failed> {
     let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     // Sources that were unpacked from an archive have no commit.
@@ -64,7 +64,7 @@ fn static_binary() -> Result<PathBuf, Failed> {
     Ok(run::target().join(target).join("release/hulse"))
 }
 
-/// As Debian and container images name it.
+/// Returns the architecture name that Debian and container images use.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -73,7 +73,7 @@ fn architecture() -> &'static str {
     }
 }
 
-/// One folder, to be unpacked anywhere.
+/// Builds a tar.gz archive with a single directory that can be unpacked anywhere.
 fn archive(binary: &[u8], pages: &[manual::Page]) -> Result<Vec<u8>, Failed> {
     let mut files = Files::new(&format!("hulse-{VERSION}/"));
     files.add("hulse", binary, 0o755)?;
@@ -98,7 +98,8 @@ fn zipped(content: &[u8]) -> Result<Vec<u8>, Failed> {
     encoder.finish().map_err(failed)
 }
 
-/// A tar archive of files that belong to root, with no times in it: the same content gives the same bytes.
+/// Builds a tar archive without timestamps, so that the same content gives the same bytes. Regular files belong to
+/// root.
 struct Files {
     builder: Builder<Vec<u8>>,
     prefix: String,

@@ -1,4 +1,5 @@
-//! What is offered to a server. A case is a kind of work and its details, joined by `+`: `full+size-100+partitions-16`.
+//! Parses benchmark cases. A case is a kind of workload followed by modifiers, joined by `+`:
+//! `full+size-100+partitions-16`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +8,7 @@ use std::str::FromStr;
 pub(crate) struct Case {
     name: String,
     pub(crate) work: Work,
-    /// Bytes of a message; `None`: as the command line says.
+    /// The message size in bytes, or `None` to use the `--size` option.
     pub(crate) size: Option<u64>,
     pub(crate) shape: Shape,
     pub(crate) disturbance: Option<Disturbance>,
@@ -15,7 +16,7 @@ pub(crate) struct Case {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Work {
-    /// Messages go in and out at the same time.
+    /// Messages are produced and consumed at the same time.
     Flow(Pace),
     /// A backlog is read as fast as possible.
     Drain {
@@ -25,7 +26,7 @@ pub(crate) enum Work {
     Tools {
         megabytes: u64,
     },
-    /// Topics are created, listed, and found again after a restart.
+    /// Topics are created and listed, and are used again after a restart.
     Create {
         topics: u64,
     },
@@ -34,29 +35,30 @@ pub(crate) enum Work {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// In batches of what is due within a millisecond. A late generator does not slow it down: latency counts from when a batch was due.
+    /// A fixed rate, in batches of the messages that are due within a millisecond. Latency is measured from when a
+    /// batch was due, so a late generator does not lower the rate.
     Rate { messages_per_second: u64 },
-    /// As fast as window and consumers let it.
+    /// The maximum rate that the window and the consumers allow.
     Full,
-    /// Each message after the receipt of the one before.
+    /// One message at a time, each sent after the receipt of the previous one.
     Single,
 }
 
-/// Where messages go.
+/// The topics, subscriptions and consumers of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shape {
-    /// Topics or partitions, which are the same to a Pulsar broker.
+    /// The number of topics or partitions, which a Pulsar broker treats alike.
     pub(crate) topics: u64,
-    /// Of each topic.
+    /// The number of subscriptions per topic.
     pub(crate) subscriptions: u64,
-    /// Consumers of each subscription; `None`: an exclusive one.
+    /// The number of consumers per shared subscription, or `None` for an exclusive subscription.
     pub(crate) shared: Option<u64>,
-    /// With keys, shared subscriptions are key_shared.
+    /// The number of distinct message keys. With keys, shared subscriptions are key_shared.
     pub(crate) keys: Option<u64>,
     pub(crate) is_batched: bool,
 }
 
-/// What happens beside a flow.
+/// An operation that runs concurrently with a flow, to measure its effect on latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Disturbance {
     Unload,
@@ -75,14 +77,14 @@ impl Shape {
 }
 
 impl Case {
-    /// It takes many times as long as a window, and is run in the first round only.
+    /// Returns whether the case takes much longer than a measured window. Such a case runs only in the first round.
     pub(crate) fn is_long(&self) -> bool {
         matches!(self.work, Work::Create { .. } | Work::Tools { .. })
             || matches!(self.disturbance, Some(Disturbance::CatchUp { .. }))
             || self.shape.topics > 10_000
     }
 
-    /// `None`: the detail is unknown, or does not go with the rest.
+    /// Applies one modifier. Returns `None` if it is unknown or incompatible with the rest of the case.
     fn add(&mut self, detail: &str) -> Option<()> {
         match (self.work, word(detail)) {
             (Work::Create { .. } | Work::Idle, _) => return None,
@@ -92,7 +94,7 @@ impl Case {
             (Work::Flow(_), ("subscriptions", Some(0))) => self.shape.subscriptions = 0,
             (_, ("subscriptions", Some(count @ 1..))) => self.shape.subscriptions = count,
             (_, ("shared", Some(count @ 1..))) => self.shape.shared = Some(count),
-            // A batch would go to the consumer of its first key.
+            // Keys disable batching, because a whole batch would go to the consumer of its first key.
             (_, ("keys", Some(count @ 1..))) => (self.shape.keys, self.shape.is_batched) = (Some(count), false),
             (_, ("unbatched", None)) => self.shape.is_batched = false,
             (Work::Flow(_), _) if self.disturbance.is_none() => self.disturbance = Some(disturbance(detail)?),
@@ -155,7 +157,7 @@ fn disturbance(text: &str) -> Option<Disturbance> {
     })
 }
 
-/// A name, and the number behind its last hyphen.
+/// Splits `text` into a name and the number after its last hyphen, if there is one.
 fn word(text: &str) -> (&str, Option<u64>) {
     match text.rsplit_once('-').map(|(name, number)| (name, number.parse::<u32>())) {
         Some((name, Ok(number))) => (name, Some(number.into())),

@@ -1,4 +1,5 @@
-//! What happens beside a flow. Unloads and rollovers hit its own topic, everything else its neighbours.
+//! Operations that disturb a running flow. Unloads and rollovers affect the flow's own topic; all others use separate
+//! topics on the same server.
 
 use std::time::Duration;
 
@@ -17,13 +18,14 @@ pub(crate) struct Prepared<'a> {
     disturbance: Disturbance,
     plan: &'a Plan,
     neighbour: Plan,
-    /// They keep their topics open.
+    /// Producers that keep their topics loaded.
     producers: Vec<Producer>,
     clients: Vec<Bare>,
 }
 
 const CATCH_UP_BYTES_PER_SECOND: u64 = 100_000_000;
-/// A client of ours that has been connected for so long comes back at once: what is measured is the server, not a back-off.
+/// The interval between unloads. After this much uptime the client reconnects without backoff, so that only the server
+/// is measured.
 const BETWEEN_UNLOADS: Duration = Duration::from_millis(3500);
 const BETWEEN_SCRAPES: Duration = Duration::from_millis(500);
 
@@ -34,7 +36,7 @@ impl<'a> Prepared<'a> {
         match disturbance {
             Disturbance::Unload | Disturbance::UnloadBundles | Disturbance::Rollover { .. } => {}
             Disturbance::Compaction { megabytes } => {
-                // A tenth stays.
+                // A tenth of the messages survive compaction.
                 neighbour.shape.keys = Some(plan.messages_of(megabytes).div_ceil(10));
                 neighbour.fill(plan.messages_of(megabytes)).await?;
             }
@@ -53,7 +55,7 @@ impl<'a> Prepared<'a> {
             Disturbance::NewTopics { topics } => neighbour.shape.topics = topics,
             Disturbance::Reconnects { clients } => {
                 neighbour.shape.topics = 100;
-                // Bare connections look nothing up, so the topics need their owner first.
+                // Raw connections do no lookup, so the topics must already have an owner.
                 producers = pulsar::populate(&neighbour).await?;
                 connected = connect(&neighbour, clients).await?;
             }
@@ -61,12 +63,13 @@ impl<'a> Prepared<'a> {
         Ok(Prepared { disturbance, plan, neighbour, producers, clients: connected })
     }
 
-    /// How long the flow is measured without it; `None`: it is a setting of the server, and there from the start.
+    /// Returns how long the flow is measured before the disturbance. Returns `None` if the disturbance is a server
+    /// setting that applies from the start.
     pub(crate) fn quiet_before(&self) -> Option<Duration> {
         match self.disturbance {
             Disturbance::Rollover { .. } => None,
             Disturbance::Unload | Disturbance::UnloadBundles => Some(self.plan.measured.max(BETWEEN_UNLOADS)),
-            // The tail of a few seconds says little beside that of a minute.
+            // The tail latency of a few seconds is not comparable with that of a minute, so lengthen the quiet window.
             Disturbance::CatchUp { megabytes } => {
                 let reading = Duration::from_secs(megabytes * 1_000_000 / CATCH_UP_BYTES_PER_SECOND);
                 Some(self.plan.measured.max(reading / 4))
@@ -100,13 +103,13 @@ impl<'a> Prepared<'a> {
         Ok(())
     }
 
-    /// Removes what is not found by the name of the flow's own topics.
+    /// Removes the additional topics if the flow's own cleanup cannot find them by name.
     pub(crate) async fn remove(self) -> Result<(), Failed> {
         if self.plan.target.web.is_none() { self.neighbour.remove().await } else { Ok(()) }
     }
 }
 
-/// Asks for as long as a window lasts.
+/// Repeats a request, with `pause` in between, for the length of the measured window.
 async fn repeat(plan: &Plan, method: Method, path: &str, pause: Duration) -> Result<(), Failed> {
     let end = now() + plan.measured;
     loop {
@@ -118,7 +121,7 @@ async fn repeat(plan: &Plan, method: Method, path: &str, pause: Duration) -> Res
     }
 }
 
-/// A window without a rollover would prove nothing.
+/// Waits for one window and fails if no ledger rolled over, because the measurement would then be meaningless.
 async fn await_rollover(plan: &Plan) -> Result<(), Failed> {
     let before = field(plan, "lastMessageId", "ledgerId").await?;
     sleep(plan.measured).await;
@@ -142,7 +145,8 @@ async fn field(plan: &Plan, verb: &str, name: &str) -> Result<serde_json::Value,
     Ok(serde_json::from_slice::<serde_json::Value>(&answer).map_err(failed)?[name].clone())
 }
 
-/// All at once, each with a producer. Who is turned away, as by a limit on handshakes, comes again like an official client.
+/// Connects all clients at once, each with a producer. A rejected client (for example by a handshake limit) retries
+/// with backoff, like an official client.
 async fn connect(plan: &Plan, clients: u64) -> Result<Vec<Bare>, Failed> {
     let one = async |index| {
         let mut backoff = Duration::from_millis(100);
@@ -157,7 +161,8 @@ async fn connect(plan: &Plan, clients: u64) -> Result<Vec<Bare>, Failed> {
     try_join_all((0..clients).map(&one)).await
 }
 
-/// So that a backlog comes from the disk, however much memory the machine has.
+/// Evicts the directory's large files from the page cache, so that a backlog is read from disk however much memory the
+/// machine has.
 fn drop_from_page_cache(folder: &str) -> Result<(), Failed> {
     run::command("sync", &["--file-system", folder], &[])?;
     let each = "-ignore_readdir_race -type f -size +1M -exec dd if={} iflag=nocache count=0 status=none ;";

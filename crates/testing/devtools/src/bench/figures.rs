@@ -1,10 +1,10 @@
-//! What a run measured, and the table of all of them.
+//! The measurements of a run, and the Markdown table that compares runs.
 
 use std::time::Duration;
 
 use super::plot::Timeline;
 
-/// Of one run.
+/// The measurements of one run.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Figures {
     values: Vec<(Column, f64)>,
@@ -18,12 +18,12 @@ pub(crate) struct Row {
     pub(crate) runs: Vec<Figures>,
 }
 
-/// What the ratios of a table compare.
+/// The reference that the ratios of a table use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Versus {
-    /// The first server's figure of this case, divided by this one.
+    /// The first server's value for this case, divided by this row's value.
     FirstServer,
-    /// This figure, divided by that of this server's first case.
+    /// This row's value, divided by the value of this server's first case.
     FirstCase,
 }
 
@@ -38,12 +38,12 @@ impl Figures {
         self.values.push((Column { title, is_compared: false }, value));
     }
 
-    /// Shows it with its spread and a ratio.
+    /// Adds a value that is shown with its spread and a ratio.
     pub(crate) fn compare(&mut self, title: &'static str, value: f64) {
         self.values.push((Column { title, is_compared: true }, value));
     }
 
-    /// For a person who waits.
+    /// Formats a one-line progress summary.
     pub(crate) fn line(&self) -> String {
         let values = self.values.iter().map(|(column, value)| format!("{} {}", column.title, number(*value)));
         values.collect::<Vec<_>>().join(", ")
@@ -56,7 +56,7 @@ impl Row {
         all.filter(|(of, _)| of.title == column.title).map(|(_, value)| *value).collect()
     }
 
-    /// The median, and half the distance between the extremes.
+    /// Formats the median and, for a compared column, half the range as a percentage of the median.
     fn cell(&self, column: Column) -> String {
         let mut values = self.values(column);
         values.sort_by(f64::total_cmp);
@@ -70,7 +70,7 @@ impl Row {
     }
 }
 
-/// Markdown, with the columns that any run has.
+/// Formats a Markdown table with every column that any run has.
 pub(crate) fn table(rows: &[&Row], versus: Versus) -> String {
     let mut columns: Vec<Column> = Vec::new();
     for (column, _) in rows.iter().flat_map(|row| &row.runs).flat_map(|run| &run.values) {
@@ -102,7 +102,7 @@ pub(crate) fn table(rows: &[&Row], versus: Versus) -> String {
     text
 }
 
-/// Of an even number, the mean of the two in the middle; NaN of nothing.
+/// Returns the median: the mean of the two middle values for an even count, and NaN for no values.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     let half = values.len() / 2;
@@ -125,7 +125,7 @@ fn ratio(above: &[&Row], row: &Row, column: Column, versus: Versus) -> Option<f6
     })
 }
 
-/// With about three digits that count.
+/// Formats a number with about three significant digits.
 fn number(value: f64) -> String {
     let decimals = [100.0, 10.0, 1.0].iter().filter(|limit| value.abs() < **limit).count();
     if value.is_finite() { format!("{value:.decimals$}") } else { "–".to_owned() }

@@ -1,8 +1,10 @@
-//! The least that a server must do for a durable message: receive it, sync it, answer, and send it on.
+//! The baseline server, which does the minimum for a durable message: receive it, fsync it, send the receipt and
+//! deliver it.
 //!
-//! It speaks just enough of Pulsar's protocol to take the same load. The thread of a producer's connection does all the work from one
-//! buffer: one read, one direct and synchronous write, one write to each socket. Absent on purpose: checksums, an index, permits, cursors,
-//! keys, and reading anything back. Its file is written beforehand and used in a circle, so that no sync waits for the file system.
+//! It implements just enough of the Pulsar protocol to accept the same load as a real server. The thread of a
+//! producer's connection does all the work from one buffer: one read, one direct synchronous write, and one write to
+//! each socket. It deliberately has no checksums, index, permits, cursors or keys, and never reads data back. Its file
+//! is written in advance and reused circularly, so that no fsync waits for the file system.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -34,11 +36,11 @@ pub(crate) struct Args {
 }
 
 const BLOCK_BYTES: usize = 4096;
-/// More than the largest frame.
+/// The size of the read buffer, which exceeds the largest frame.
 const BUFFER_BYTES: usize = 8 << 20;
 const FILE_BYTES: usize = 64 << 20;
 
-/// Serves until it is killed.
+/// Runs the server until it is killed.
 pub(crate) fn run(args: &Args) -> io::Result<()> {
     let log = Arc::new(Mutex::new(Log::create(&args.folder)?));
     let topics = Arc::new(Mutex::default());
@@ -65,7 +67,7 @@ pub(crate) fn run(args: &Args) -> io::Result<()> {
     Ok(())
 }
 
-/// How many blocks the disk under `folder` makes durable in a second, one after the other.
+/// Measures how many sequential durable block writes per second the disk under `folder` achieves.
 pub(crate) fn syncs_per_second(folder: &Path) -> io::Result<f64> {
     let mut log = Log::create(folder)?;
     let mut memory = incompressible(2 * BLOCK_BYTES).to_vec();
@@ -82,7 +84,7 @@ struct Log {
     offset: usize,
 }
 
-/// The way to a client.
+/// The sending side of a client's connection.
 struct Outlet {
     id: usize,
     socket: Mutex<TcpStream>,
@@ -91,15 +93,15 @@ struct Outlet {
 #[derive(Default)]
 struct Topic {
     entries: u64,
-    /// The consumers of each, with their ids; they take turns.
+    /// The consumers of each subscription, with their ids. Entries are delivered round-robin.
     subscriptions: BTreeMap<String, Vec<(Arc<Outlet>, u64)>>,
 }
 
 struct Delivery {
     to: Arc<Outlet>,
-    /// In [`Connection::heads`].
+    /// The range of the MESSAGE header in [`Connection::heads`].
     head: Range<usize>,
-    /// In the buffer that was read into.
+    /// The range of the entry in the read buffer.
     entry: Range<usize>,
 }
 
@@ -124,7 +126,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Durable on return.
+    /// Appends `blocks`, which are durable on return.
     fn append(&mut self, blocks: &[u8]) -> io::Result<()> {
         let offset = if self.offset + blocks.len() > FILE_BYTES { 0 } else { self.offset };
         self.offset = offset + blocks.len();
@@ -244,14 +246,14 @@ impl Connection {
     }
 }
 
-/// Where the command and the entry of the frame at `offset` lie, if it is whole.
+/// Returns the ranges of the command and the entry of the frame at `offset`, if the frame is complete.
 fn frame(bytes: &[u8], offset: usize) -> Option<(Range<usize>, Range<usize>)> {
     let end_by = |at: usize| Some(at + 4 + u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
     let (end, command_end) = (end_by(offset)?, end_by(offset + 4)?);
     (end <= bytes.len()).then_some((offset + 8..command_end, command_end..end))
 }
 
-/// All but one block of `memory`, from an address that direct writes take.
+/// Returns a slice of `memory` that is one block shorter and aligned for direct I/O.
 fn aligned(memory: &mut [u8]) -> &mut [u8] {
     let (start, length) = (memory.as_ptr().align_offset(BLOCK_BYTES), memory.len() - BLOCK_BYTES);
     &mut memory[start..start + length]

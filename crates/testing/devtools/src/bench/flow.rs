@@ -1,4 +1,5 @@
-//! Messages in and out at the same time: producers on one thread, consumers on another, clock and disturbance on the caller's.
+//! Runs a case that produces and consumes at the same time. Producers run on one thread, consumers on another, and the
+//! measurement and any disturbance on the caller's thread.
 
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,7 +18,8 @@ use super::server::Folder;
 use super::{floor, kafka, locked, patiently};
 use crate::run::{Failed, block_on, failed};
 
-/// The first acknowledgement of a subscription makes a ledger, once. That is not what a message costs, so it is waited for.
+/// The time to wait per topic for its cursor ledger. A subscription's first acknowledgement creates that ledger, which
+/// is a one-time cost and must not be measured.
 const FOR_A_CURSOR_LEDGER: Duration = Duration::from_micros(300);
 
 pub(crate) fn run(plan: &Plan, pace: Pace, disturbance: Option<Disturbance>) -> Result<Figures, Failed> {
@@ -51,7 +53,7 @@ pub(crate) fn run(plan: &Plan, pace: Pace, disturbance: Option<Disturbance>) -> 
     figures.ok_or_else(|| ending.failure.into_inner().unwrap_or(Failed("the load stopped early".to_owned())))
 }
 
-/// The first thread that ends, ends all.
+/// Stops all threads as soon as one of them finishes, and records the first failure.
 #[derive(Default)]
 struct Ending {
     is_over: watch::Sender<bool>,
@@ -62,7 +64,7 @@ impl Ending {
     fn run<T>(&self, work: impl Future<Output = Result<T, Failed>>) -> Option<T> {
         let mut is_over = self.is_over.subscribe();
         let done = block_on(async {
-            // Work that is dropped leaves its connections to the runtime, which closes them.
+            // If the work is dropped, the runtime closes its connections.
             tokio::select! {
                 done = work => done.map(Some),
                 _ = is_over.wait_for(|is_over| *is_over) => Ok(None),
@@ -107,7 +109,7 @@ async fn steady(load: &Load, pace: Pace) -> Result<Figures, Failed> {
     Ok(figures)
 }
 
-/// A quiet window, then one that lasts until the disturbance is over.
+/// Measures a quiet window, followed by a window that lasts until the disturbance is over.
 async fn disturbed(load: &Load, disturbance: Disturbance) -> Result<Figures, Failed> {
     let plan = &load.plan;
     let mut prepared = patiently("preparing the disturbance", Prepared::new(disturbance, plan)).await?;
@@ -138,7 +140,7 @@ async fn disturbed(load: &Load, disturbance: Disturbance) -> Result<Figures, Fai
     Ok(figures)
 }
 
-/// Offers nothing more. What is under way must arrive, and its latency counts.
+/// Stops the load and waits for the messages in flight, whose latency is still recorded.
 async fn finish(load: &Load) -> Result<(), Failed> {
     load.limit.store(0, Relaxed);
     patiently("the last messages", passed(load, load.offered.load(Relaxed))).await

@@ -1,4 +1,4 @@
-//! What Hulse takes when no messages flow: empty, and with many topics.
+//! Measures Hulse's resource use when no messages flow: empty, and with many topics.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ pub(crate) fn idle(plan: &Plan, healthy_after: Duration) -> Result<Figures, Fail
     Ok(figures)
 }
 
-/// Each topic gets a message and keeps its producer, so that it stays open.
+/// Measures creating `topics` topics and restarting with them. Each topic gets one message and keeps its producer, so
+/// that it stays loaded.
 pub(crate) fn create(plan: &Plan, topics: u64, server: &mut Server) -> Result<Figures, Failed> {
     let plan = Plan { shape: Shape { topics, ..plan.shape }, ..plan.clone() };
     let mut figures = Figures::default();
@@ -51,7 +52,7 @@ pub(crate) fn create(plan: &Plan, topics: u64, server: &mut Server) -> Result<Fi
     Ok(figures)
 }
 
-/// Leaves the server alone for a window. Returns its CPU in per cent of a core.
+/// Leaves the server idle for one window and returns its CPU use in percent of a core.
 async fn rest(plan: &Plan) -> Result<f64, Failed> {
     tokio::time::sleep(plan.warmup).await;
     let meter = Meter::start(&plan.target.pids)?;

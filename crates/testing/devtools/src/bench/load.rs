@@ -1,4 +1,4 @@
-//! A load, whatever the protocol: when which batch is due, and what became of it.
+//! The protocol-independent part of the load generator: schedules batches and records their latencies.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -25,7 +25,7 @@ pub(crate) enum Acks {
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub(crate) target: Target,
-    /// What the names of its topics begin with.
+    /// The prefix of the run's topic names.
     pub(crate) name: String,
     pub(crate) shape: Shape,
     pub(crate) warmup: Duration,
@@ -35,31 +35,32 @@ pub(crate) struct Plan {
     pub(crate) window: u64,
     pub(crate) receiver_queue: u32,
     pub(crate) acks: Acks,
-    /// Consumers take no more; `None`: as much as comes.
+    /// The consumers' rate limit, or `None` for unlimited.
     pub(crate) read_bytes_per_second: Option<u64>,
 }
 
-/// What producers, consumers and whoever measures tell each other. Times are microseconds since it was made.
+/// The state shared by the producers, the consumers and the measuring thread. Times are in microseconds since its
+/// creation.
 pub(crate) struct Load {
     pub(crate) plan: Plan,
-    /// The consumers exist: what is published from now on comes to them.
+    /// Whether the consumers have subscribed, so that they receive everything published from now on.
     pub(crate) is_subscribed: AtomicBool,
-    /// No more messages are offered than these.
+    /// The maximum number of messages to send.
     pub(crate) limit: AtomicU64,
     pub(crate) offered: AtomicU64,
     pub(crate) published: AtomicU64,
     pub(crate) consumed: AtomicU64,
     pub(crate) publish: Mutex<Windows>,
     pub(crate) end_to_end: Mutex<Windows>,
-    /// A count or the time has moved: the schedule may go on.
+    /// Wakes the schedule when a counter or the clock has advanced.
     moved: Notify,
     started: Instant,
 }
 
-/// Latencies, by the window in which their messages were due.
+/// Latencies, grouped by the window in which their messages were due.
 #[derive(Default)]
 pub(crate) struct Windows {
-    /// Each with its beginning.
+    /// The start time and the latencies of each window.
     pub(crate) all: Vec<(u64, Latencies)>,
     pub(crate) timeline: Timeline,
 }
@@ -71,20 +72,22 @@ pub(crate) struct Batch {
     pub(crate) due_us: u64,
 }
 
-/// Gives batches to the topics in turn. First each gets one message, so that no window pays for its first ledger.
+/// Assigns batches to the topics round-robin. Each topic first gets one message, so that creating its first ledger is
+/// not measured.
 pub(crate) struct Schedule<'a> {
     load: &'a Load,
     pace: Pace,
     batches: u64,
-    /// The last millisecond whose messages were offered.
+    /// The last tick whose messages were sent.
     tick: Option<u64>,
 }
 
-/// At full load producers are never further ahead: what is measured is in and out at the same speed.
+/// How many messages the producers may be ahead of the consumers at full load, so that both are measured at the same
+/// rate.
 const AHEAD_MESSAGES: u64 = 50_000;
-/// Large messages reach this before their number reaches a limit.
+/// The limit on bytes in flight, which large messages reach before the limits on the message count.
 const UNDER_WAY_BYTES: u64 = 64 << 20;
-/// Official clients batch for a millisecond.
+/// The length of a tick. It is one millisecond, the batching delay of the official clients.
 const TICK_US: u64 = 1000;
 
 impl Plan {
@@ -92,7 +95,7 @@ impl Plan {
         (megabytes * 1_000_000).div_ceil(self.size)
     }
 
-    /// Leaves a backlog of so many messages in each subscription.
+    /// Creates a backlog of `messages` messages in each subscription.
     pub(crate) async fn fill(&self, messages: u64) -> Result<(), Failed> {
         if self.target.kind.is_kafka() {
             kafka::create(self).await?
@@ -104,13 +107,13 @@ impl Plan {
         beside(load.produce(Pace::Full), until(|| load.published.load(Relaxed) >= messages)).await
     }
 
-    /// Reads what [`fill`](Self::fill) has left.
+    /// Consumes the backlog that [`fill`](Self::fill) created.
     pub(crate) async fn drain(&self, messages: u64) -> Result<(), Failed> {
         let load = Load::new(self.clone());
         beside(load.consume(), until(|| load.consumed.load(Relaxed) >= messages * self.shape.subscriptions)).await
     }
 
-    /// Lets the server throw the messages away.
+    /// Deletes the run's topics, so that the server can discard the messages.
     pub(crate) async fn remove(&self) -> Result<(), Failed> {
         if self.target.kind.is_kafka() { kafka::remove(self).await } else { pulsar::remove(self).await }
     }
@@ -132,7 +135,7 @@ impl Load {
         })
     }
 
-    /// Goes on until it fails or is dropped.
+    /// Produces messages until an error occurs or the future is dropped.
     pub(crate) async fn produce(self: &Arc<Self>, pace: Pace) -> Result<(), Failed> {
         let schedule = Schedule { load: self, pace, batches: 0, tick: None };
         if self.plan.target.kind.is_kafka() {
@@ -142,7 +145,7 @@ impl Load {
         }
     }
 
-    /// Goes on until it fails or is dropped, if there are subscriptions.
+    /// Consumes messages until an error occurs or the future is dropped, provided that there are subscriptions.
     pub(crate) async fn consume(self: &Arc<Self>) -> Result<(), Failed> {
         if self.plan.target.kind.is_kafka() { kafka::consume(self).await } else { pulsar::consume(self).await }
     }
@@ -151,13 +154,14 @@ impl Load {
         (now() - self.started).as_micros() as u64
     }
 
-    /// Blocks until the next tick and wakes the schedule. The runtime's timers would add a millisecond to every latency.
+    /// Blocks until the next tick and wakes the schedule. The runtime's timers are not used, because they would add a
+    /// millisecond to every latency.
     pub(crate) fn beat(&self) {
         std::thread::sleep(Duration::from_micros(TICK_US - self.now_us() % TICK_US));
         self.moved.notify_one();
     }
 
-    /// Ends the window before, if any.
+    /// Starts a new measurement window, which ends the previous one.
     pub(crate) fn begin_window(&self) {
         for windows in [&self.publish, &self.end_to_end] {
             locked(windows).all.push((self.now_us(), Latencies::default()));
@@ -170,7 +174,7 @@ impl Load {
         self.moved.notify_one();
     }
 
-    /// Returns when the consumer may take more.
+    /// Records a consumed batch, and waits if the consumers' rate limit requires it.
     pub(crate) async fn on_consumed(&self, batch: Batch) {
         locked(&self.end_to_end).record(batch, self.now_us());
         let consumed = self.consumed.fetch_add(batch.messages, Relaxed);
@@ -181,7 +185,7 @@ impl Load {
         }
     }
 
-    /// Whether so many messages have their receipts and have reached every subscription.
+    /// Returns whether `messages` messages have been confirmed and delivered to every subscription.
     pub(crate) fn has_passed(&self, messages: u64) -> bool {
         self.published.load(Relaxed) >= messages && self.has_delivered(messages)
     }
@@ -207,7 +211,7 @@ impl Windows {
 }
 
 impl Schedule<'_> {
-    /// Waits until a batch is due and has room; for ever once the limit is reached.
+    /// Waits until the next batch is due and fits in the window. Never returns once the message limit is reached.
     pub(crate) async fn next(&mut self) -> Batch {
         let (load, plan) = (self.load, &self.load.plan);
         let offered = load.offered.load(Relaxed);
@@ -240,12 +244,13 @@ impl Schedule<'_> {
     }
 }
 
-/// The outcome of `work`, or the failure of `background`, which is dropped when the work is done.
+/// Runs `work` concurrently with `background`. Returns the result of `work`, or the error of `background` if that fails
+/// first.
 pub(crate) async fn beside<T>(
     background: impl Future<Output = Result<(), Failed>>,
     work: impl Future<Output = T>,
 ) -> Result<T, Failed> {
-    // Whichever is dropped is of no more use.
+    // The future that is dropped is no longer needed.
     tokio::select! {
         Err(why) = background => Err(why),
         done = work => Ok(done),
@@ -258,7 +263,7 @@ pub(crate) async fn until(is_met: impl Fn() -> bool) {
     }
 }
 
-/// The first tick after `last` at which messages are due, and how many.
+/// Returns the first tick after `last` at which messages are due, and their number.
 fn next_due(last: u64, messages_per_second: u64) -> (u64, u64) {
     let ticks_per_second = 1_000_000 / TICK_US;
     let due_by = |tick| tick * messages_per_second / ticks_per_second;

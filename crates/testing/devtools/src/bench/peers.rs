@@ -1,4 +1,5 @@
-//! The original and Kafka: fetched by Maven, one node each, on loopback.
+//! Starts Pulsar and Kafka for comparison. Maven fetches them, and each runs as a single node on the loopback
+//! interface.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -10,7 +11,7 @@ use crate::run::{self, Failed, failed};
 
 const JAVA: &str = "-Xms2g -Xmx2g -XX:MaxDirectMemorySize=2g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:+PerfDisableSharedMem \
     -Djava.net.preferIPv4Stack=true -Dio.netty.tryReflectionSetAccessible=true";
-/// Without them the original falls back to slower buffers and checksums.
+/// The Java packages that must be opened, or else Pulsar falls back to slower buffers and checksums.
 const OPENED: [&str; 7] =
     ["java.io", "java.lang", "java.nio", "java.util.zip", "jdk.internal.misc", "sun.net", "sun.nio.ch"];
 
@@ -32,7 +33,7 @@ pub(crate) fn pulsar() -> Result<Server, Failed> {
     Server::launch(Kind::Pulsar, place, command)
 }
 
-/// Whether it syncs is a setting of each topic.
+/// Starts Kafka. Whether it calls fsync is configured per topic.
 pub(crate) fn kafka() -> Result<Server, Failed> {
     fetch("crates/testing/devtools/kafka", "kafka")?;
     let place = Place::new()?;
@@ -47,14 +48,14 @@ pub(crate) fn kafka() -> Result<Server, Failed> {
     );
     let format = "kafka.tools.StorageTool format --config settings --cluster-id benchbenchbenchbenchAA";
     if !java(&place, "kafka", &settings)?.args(format.split(' ')).status().map_err(failed)?.success() {
-        return Err(Failed(format!("cannot format Kafka's folder: see {}", log("kafka").display())));
+        return Err(Failed(format!("cannot format Kafka's data directory: see {}", log("kafka").display())));
     }
     let mut command = java(&place, "kafka", &settings)?;
     command.args(["kafka.Kafka", "settings"]);
     Server::launch(Kind::Kafka, place, command)
 }
 
-/// Runs a class with its arguments and returns what it prints.
+/// Runs the Kafka tool class and arguments in `line`, and returns its output.
 pub(crate) fn kafka_tool(line: &str) -> Result<String, Failed> {
     let jars = format!("{}/lib/*", built("kafka")?);
     let options = ["-Xmx1g", "-Duser.language=en", "-Duser.country=US", "-cp", &jars];
@@ -64,17 +65,17 @@ pub(crate) fn kafka_tool(line: &str) -> Result<String, Failed> {
 
 fn fetch(project: &str, name: &str) -> Result<(), Failed> {
     eprintln!("starting {project}; what it prints goes to {}", log(name).display());
-    // Maven writes to standard output, which is for the tables.
+    // Redirect Maven's standard output, which is reserved for the result tables.
     let mut maven = Command::new("mvn");
     maven
         .args(["--quiet", "--batch-mode", &format!("-Dout={}", built(name)?), "package"])
         .current_dir(project)
         .stdout(std::io::stderr());
     let status = maven.status().map_err(|error| Failed(format!("cannot run `mvn`: {error}")))?;
-    if status.success() { Ok(()) } else { Err(Failed(format!("cannot fetch what {project}/pom.xml names"))) }
+    if status.success() { Ok(()) } else { Err(Failed(format!("cannot fetch the dependencies of {project}/pom.xml"))) }
 }
 
-/// Java in the place's folder, where the file `settings` is written.
+/// Writes the file `settings` into the server's directory and returns a `java` command that runs there.
 fn java(place: &Place, name: &str, settings: &str) -> Result<Command, Failed> {
     let lines: String = settings.split_whitespace().map(|setting| format!("{setting}\n")).collect();
     fs::write(place.folder.path().join("settings"), lines).map_err(failed)?;
@@ -86,7 +87,7 @@ fn java(place: &Place, name: &str, settings: &str) -> Result<Command, Failed> {
     Ok(java)
 }
 
-/// Shared with the end-to-end tests.
+/// Returns the Maven output directory, which is shared with the end-to-end tests.
 fn built(name: &str) -> Result<String, Failed> {
     Ok(std::path::absolute(run::clients()).map_err(failed)?.join(name).display().to_string())
 }

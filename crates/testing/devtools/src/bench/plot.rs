@@ -1,18 +1,18 @@
-//! Latency over time, as SVG.
+//! Plots publish latency over time as an SVG image.
 
 use std::ops::Range;
 
-/// Times are microseconds since the first window began.
+/// The worst latency in each time slot of a run. Times are in microseconds since the start of the first window.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Timeline {
-    /// For each slot, the longest time that a message took which was due in it; 0: none was due.
+    /// For each slot, the highest latency of a message that was due in it, or 0 if none was due.
     worst_us: Vec<u64>,
     pub(crate) disturbed_us: Option<Range<u64>>,
 }
 
 const SLOT_US: u64 = 50_000;
 const COLOURS: [&str; 6] = ["#1f5fbf", "#777777", "#c8501e", "#2a8a4a", "#8a3fa8", "#a88a00"];
-/// The drawing area, in pixels. It spans five powers of ten from 0.1 ms.
+/// The drawing area, in pixels. The logarithmic y axis spans five powers of ten, starting at 0.1 ms.
 const LEFT: f64 = 60.0;
 const WIDTH: f64 = 560.0;
 const TOP: f64 = 30.0;
@@ -28,7 +28,7 @@ impl Timeline {
     }
 }
 
-/// A line for each server; the time of its disturbance is shaded.
+/// Draws one line per server and shades the period of its disturbance.
 pub(crate) fn svg(title: &str, lines: &[(&str, &Timeline)]) -> String {
     let length_us = lines.iter().map(|(_, line)| line.worst_us.len() as u64).fold(1, u64::max) * SLOT_US;
     let x = |at_us: u64| (LEFT + WIDTH * at_us.min(length_us) as f64 / length_us as f64).round();

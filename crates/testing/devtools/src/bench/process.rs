@@ -1,4 +1,4 @@
-//! What a process has used so far, from `/proc`.
+//! Reads the CPU time, written bytes and memory of processes from `/proc`.
 
 use std::ops::Sub;
 use std::time::{Duration, Instant};
@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use super::now;
 use crate::run::Failed;
 
-/// Sums over the processes of one server.
+/// The resource use of one server, summed over its processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
-    /// User and system time.
+    /// The user and system CPU time.
     pub(crate) cpu: Duration,
-    /// What the process made the file system write (`write_bytes`), whether or not it has reached the disk.
+    /// The bytes submitted for writing to storage (`write_bytes`), whether or not they have reached the disk.
     pub(crate) written_bytes: u64,
 }
 
@@ -36,7 +36,7 @@ impl Sub for Usage {
     }
 }
 
-/// What processes use from now on.
+/// Measures the resource use of processes from the time when it is started.
 pub(crate) struct Meter<'a> {
     pids: &'a [u32],
     usage: Usage,
@@ -49,11 +49,12 @@ impl<'a> Meter<'a> {
         Ok(Meter { pids, usage: Usage::of(pids)?, of_threads: cpu_of_threads(pids), started: now() })
     }
 
-    /// The time that has passed, and what was used in it.
+    /// Returns the elapsed time and the resources used since the start.
     pub(crate) fn read(&self) -> Result<(Duration, Usage), Failed> {
         let end = Meter::start(self.pids)?;
         let mut usage = end.usage - self.usage;
-        // Threads count in nanoseconds, but take their counts along when they end: believed within the rounding of the process's count.
+        // Per-thread CPU times have nanosecond precision but vanish when a thread exits. Use them only if they agree
+        // with the process's coarser total, within its rounding.
         let fine = end.of_threads.saturating_sub(self.of_threads);
         if fine.abs_diff(usage.cpu) <= Duration::from_millis(20) {
             usage.cpu = fine;
@@ -62,7 +63,7 @@ impl<'a> Meter<'a> {
     }
 }
 
-/// Cores, processor and memory.
+/// Describes the machine: number of cores, processor model and memory.
 pub(crate) fn machine() -> String {
     let [cpu, memory] =
         ["/proc/cpuinfo", "/proc/meminfo"].map(|path| std::fs::read_to_string(path).unwrap_or_default());
@@ -71,7 +72,7 @@ pub(crate) fn machine() -> String {
     format!("{cores} cores of {model}, {} GiB", field(&memory, "MemTotal:").unwrap_or(0).div_ceil(1 << 20))
 }
 
-/// Resident memory of all of them.
+/// Returns the total resident memory of the processes.
 pub(crate) fn rss_bytes(pids: &[u32]) -> Result<u64, Failed> {
     pids.iter().try_fold(0, |sum, pid| {
         let kilobytes = field(&read(*pid, "status")?, "VmRSS:")
@@ -80,12 +81,13 @@ pub(crate) fn rss_bytes(pids: &[u32]) -> Result<u64, Failed> {
     })
 }
 
-/// What the device was made to write since the machine started, by anybody: field 7 of its `stat`, in sectors of 512 bytes.
+/// Returns the bytes written to a block device by all processes since boot. They are field 7 of its `stat` file, in
+/// sectors of 512 bytes.
 pub(crate) fn device_written_bytes(device: &str) -> Result<u64, Failed> {
     let path = format!("/sys/block/{device}/stat");
     let text = std::fs::read_to_string(&path).map_err(|error| Failed(format!("cannot read {path}: {error}")))?;
     let sectors = text.split_whitespace().nth(6).and_then(|field| field.parse::<u64>().ok());
-    sectors.map(|sectors| sectors * 512).ok_or_else(|| Failed(format!("cannot understand {path}")))
+    sectors.map(|sectors| sectors * 512).ok_or_else(|| Failed(format!("cannot parse {path}")))
 }
 
 fn cpu_of_threads(pids: &[u32]) -> Duration {
@@ -100,8 +102,8 @@ fn read(pid: u32, file: &str) -> Result<String, Failed> {
         .map_err(|error| Failed(format!("cannot read {path}: {error} (does the process run, and as the same user?)")))
 }
 
-/// Fields 14 and 15 of `stat`, in hundredths of a second on every Linux. Field 2, the name, may hold anything but ends at
-/// the last parenthesis.
+/// Parses the CPU time from fields 14 and 15 of `stat`, which Linux always gives in hundredths of a second. Field 2,
+/// the process name, may contain any character but ends at the last parenthesis.
 fn cpu(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);

@@ -1,4 +1,4 @@
-//! A load over Pulsar's protocol, by our own client.
+//! Generates load over the Pulsar protocol, using Hulse's own client.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,12 +19,12 @@ use super::load::{Acks, Batch, Load, Plan, Schedule, beside};
 use crate::run::{Failed, failed};
 
 pub(crate) const TOPICS_PATH: &str = "/admin/v2/persistent/public/default";
-/// Requests under way while many things are opened.
+/// The maximum number of concurrent requests when many producers or consumers are opened.
 const AT_ONCE: usize = 500;
-/// Consumers of a topic have a connection each, up to so many.
+/// The maximum number of consumer connections. Up to this limit, each consumer of a topic has its own.
 const CONNECTIONS: u64 = 100;
 
-/// Credentials and certificates are those of `client.conf`, as for the tools.
+/// Creates a client. Like the command-line tools, it takes credentials and certificates from `client.conf`.
 pub(crate) fn client(address: &str, connections: u64) -> Result<Client, Failed> {
     let url = address.parse().map_err(failed)?;
     let options =
@@ -36,7 +36,7 @@ pub(crate) fn topic(plan: &Plan, index: u64) -> String {
     format!("persistent://public/default/{}-{index}", plan.name)
 }
 
-/// Where the first topic is administered.
+/// Returns the admin API path of `verb` for the plan's first topic.
 pub(crate) fn path(plan: &Plan, verb: &str) -> String {
     format!("{TOPICS_PATH}/{}-0/{verb}", plan.name)
 }
@@ -49,10 +49,11 @@ pub(crate) async fn create(plan: &Plan) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Deletes the topics whose names begin as the plan says; of a server that others have started, only their subscriptions.
+/// Deletes the topics whose names start with the plan's prefix. On an externally started server, it deletes only their
+/// subscriptions.
 pub(crate) async fn remove(plan: &Plan) -> Result<(), Failed> {
     if plan.target.web.is_none() {
-        // Until the server has seen that the load's consumers are gone, it refuses others.
+        // The server rejects new consumers until it notices that the load's consumers have disconnected.
         tokio::time::sleep(Duration::from_millis(500)).await;
         for consumer in consumers(&Plan { shape: Shape { shared: None, ..plan.shape }, ..plan.clone() }).await? {
             consumer.unsubscribe().await.map_err(failed)?;
@@ -67,7 +68,7 @@ pub(crate) async fn remove(plan: &Plan) -> Result<(), Failed> {
     Ok(())
 }
 
-/// One for each topic, on one connection.
+/// Opens one producer per topic, all on one connection.
 pub(crate) async fn producers(plan: &Plan, options: ProducerOptions) -> Result<Vec<Producer>, Failed> {
     let client = client(&plan.target.address, 1)?;
     many(0..plan.shape.topics, async |index| {
@@ -92,10 +93,10 @@ pub(crate) async fn produce(load: &Arc<Load>, mut schedule: Schedule<'_>) -> Res
         Ok(_) => receipt.tags.iter().for_each(|&(due_us, messages)| {
             counted.on_published(Batch { topic: 0, messages: messages.into(), due_us })
         }),
-        // The first one is enough.
+        // Only the first failure is reported.
         Err(error) => drop(failure.try_send(Failed(format!("a message was not stored: {error}")))),
     };
-    // The schedule ends batches and keeps the window.
+    // The limits are high because the schedule ends the batches and enforces the window.
     let batching = Batching { max_messages: 1000, max_bytes: 4 << 20, max_delay: Duration::from_secs(1) };
     let options = ProducerOptions {
         batching: plan.shape.is_batched.then_some(batching),
@@ -114,7 +115,7 @@ pub(crate) async fn produce(load: &Arc<Load>, mut schedule: Schedule<'_>) -> Res
                 let message = OutgoingMessage {
                     payload: payload.clone(),
                     key: keys.next().map(|key| key.to_string()),
-                    // How old it is when it arrives. No server looks at it.
+                    // The event time carries the due time for the end-to-end latency. No server interprets it.
                     event_time_ms: Some(due_us),
                     tag: Some(due_us),
                     ..Default::default()
@@ -157,7 +158,7 @@ async fn consumers(plan: &Plan) -> Result<Vec<Consumer>, Failed> {
 
 async fn take(load: Arc<Load>, consumer: Consumer) -> Result<(), Failed> {
     let mut expected = 0;
-    // Messages that were due together and are here together share a reading of the clock.
+    // Buffered messages with the same due time share one clock reading.
     let mut batch = Batch { topic: 0, messages: 0, due_us: 0 };
     loop {
         let here = consumer.try_receive().transpose().map_err(failed)?;
@@ -176,11 +177,11 @@ async fn take(load: Arc<Load>, consumer: Consumer) -> Result<(), Failed> {
         .map_err(failed)?;
         if load.plan.shape.shared.is_none() {
             match message.sequence_id.cmp(&expected) {
-                // After an unload, what was not acknowledged comes again.
+                // After an unload, unacknowledged messages are redelivered.
                 std::cmp::Ordering::Less => continue,
                 std::cmp::Ordering::Equal => expected += 1,
                 std::cmp::Ordering::Greater => {
-                    return Err(Failed(format!("message {} came instead of {expected}", message.sequence_id)));
+                    return Err(Failed(format!("received message {} instead of {expected}", message.sequence_id)));
                 }
             }
         }

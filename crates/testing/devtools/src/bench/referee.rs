@@ -1,5 +1,8 @@
-//! Who runs when. Hulse and the floor start anew for every run and take turns within a case, so that noise of the machine meets all of
-//! them. A Java server takes too long to start and to warm up for that: each has the machine afterwards, for all its cases.
+//! Runs the cases of the comparison benchmark on each server and reports the results.
+//!
+//! Hulse and the baseline server are restarted for every run and alternate within a case, so that machine noise affects
+//! them equally. A Java server takes too long to start and warm up for that, so each one runs all its cases afterwards,
+//! with the machine to itself.
 
 use std::time::Duration;
 
@@ -24,7 +27,7 @@ pub(crate) enum Entry {
     Running(Target),
 }
 
-/// One case on one contestant.
+/// The runs of one case on one server.
 struct Heat<'a> {
     subject: usize,
     case: &'a Case,
@@ -33,10 +36,11 @@ struct Heat<'a> {
     failure: Option<String>,
 }
 
-/// Many small entries, so that what is run for each gets compiled; then large ones.
+/// The warm-up cases for a Java server: many small entries, so that the per-entry code is JIT-compiled, and then large
+/// ones.
 const JAVA_WARMUP: [&str; 4] = ["single", "full+size-100+partitions-16", "single", "rate-20000"];
 
-/// A run that fails ends only its own row.
+/// Runs all cases and prints the tables. A failed run affects only its own row.
 pub(crate) fn run(args: &Args, subjects: &[Subject], contestants: &[Contestant]) -> Result<(), Failed> {
     let mut heats = heats(subjects, contestants);
     if heats.is_empty() {
@@ -76,7 +80,7 @@ fn heats<'a>(subjects: &'a [Subject], contestants: &'a [Contestant]) -> Vec<Heat
                 let row = Row { case: case.to_string(), server: label.clone(), runs: Vec::new() };
                 match can_run(entry.kind(), case) {
                     true => heats.push(Heat { subject, case, entry, row, failure: None }),
-                    false => eprintln!("{case} is no case for {label}"),
+                    false => eprintln!("skipping {case}: {label} cannot run it"),
                 }
             }
         }
@@ -125,7 +129,7 @@ fn take_turns(args: &Args, mut heats: Vec<&mut Heat>, java: Option<&Server>) {
 }
 
 fn run_once(args: &Args, &Heat { case, entry, .. }: &Heat, java: Option<&Server>) -> Result<Figures, Failed> {
-    // What the run before has left to the file system must not slow this one.
+    // Flush the previous run's writes, so that they do not slow down this run.
     run::command("sync", &[], &[])?;
     match entry {
         Entry::Hulse { binary } => {
@@ -149,7 +153,7 @@ fn run_once(args: &Args, &Heat { case, entry, .. }: &Heat, java: Option<&Server>
             measure(case, &args.plan(case, server.target()))
         }
         Entry::Java(kind) => {
-            let target = java.expect("heats of Java servers get their server").target();
+            let target = java.expect("the runs of a Java server are given that server").target();
             measure_and_remove(case, &args.plan(case, Target { kind: *kind, ..target }))
         }
         Entry::Running(target) => measure_and_remove(case, &args.plan(case, target.clone())),
@@ -159,7 +163,7 @@ fn run_once(args: &Args, &Heat { case, entry, .. }: &Heat, java: Option<&Server>
 fn measure_and_remove(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
     let figures = measure(case, plan);
     if let Err(Failed(why)) = block_on(plan.remove()) {
-        eprintln!("the messages of {case} stay on the disk: {why}");
+        eprintln!("cannot delete the messages of {case}, which remain on disk: {why}");
     }
     figures
 }

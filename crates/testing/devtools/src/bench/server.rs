@@ -1,4 +1,4 @@
-//! A server on loopback, on a folder of its own.
+//! Starts and stops a benchmarked server on the loopback interface, with its own data directory.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -14,7 +14,7 @@ use super::now;
 use super::target::{Kind, Target};
 use crate::run::{self, Failed};
 
-/// Dropping it kills the process and removes its folder.
+/// A running server process. Dropping it kills the process and removes its directory.
 pub(crate) struct Server {
     kind: Kind,
     command: Command,
@@ -25,15 +25,17 @@ pub(crate) struct Server {
 
 pub(crate) struct Place {
     pub(crate) folder: Folder,
-    /// Nobody listens on them right now. The first is for clients, the second for HTTP.
+    /// Ports that were free when they were chosen. The first is for clients and the second for HTTP.
     pub(crate) ports: [u16; 3],
 }
 
-/// An empty folder under the build folder, since the system's folder for temporary files may not be on a disk. Removed when dropped.
+/// An empty directory that is removed on drop. It is under the build directory, because the system's temporary
+/// directory may not be on a disk.
 pub(crate) struct Folder(PathBuf);
 
 impl Server {
-    /// `command`: the binary, or whatever runs it. `settings`: `key=value`.
+    /// Starts `hulse standalone`. `command` is the binary or a wrapper that runs it, and `settings` are `key=value`
+    /// pairs.
     pub(crate) fn hulse(mut command: Command, settings: &[String]) -> Result<Self, Failed> {
         let place = Place::new()?;
         let ports = [format!("brokerServicePort={}", place.ports[0]), format!("webServicePort={}", place.ports[1])];
@@ -44,7 +46,7 @@ impl Server {
     }
 
     pub(crate) fn floor() -> Result<Self, Failed> {
-        // This very program, even if it is built anew meanwhile.
+        // Run the current executable, even if it has been rebuilt in the meantime.
         let (place, mut command) = (Place::new()?, Command::new("/proc/self/exe"));
         command.arg("floor").arg(place.folder.path()).arg(place.ports[0].to_string());
         Server::launch(Kind::Floor, place, command)
@@ -55,7 +57,7 @@ impl Server {
         Ok(Server { kind, command, child, place, started })
     }
 
-    /// Returns how long the start took. The health check goes through topic and log.
+    /// Waits until the server is healthy and returns its startup time. The health check exercises a topic and the log.
     pub(crate) fn wait_until_healthy(&mut self) -> Result<Duration, Failed> {
         loop {
             if self.healthy() {
@@ -65,7 +67,7 @@ impl Server {
                 return Err(Failed(format!("the server ended early: {status}")));
             }
             if now() - self.started > Duration::from_secs(120) {
-                return Err(Failed("the server does not get healthy".to_owned()));
+                return Err(Failed("timed out waiting for the server to become healthy".to_owned()));
             }
             std::thread::sleep(((now() - self.started) / 50).max(Duration::from_millis(1)));
         }
@@ -74,7 +76,7 @@ impl Server {
     fn healthy(&self) -> bool {
         match self.kind {
             Kind::Hulse => self.answers("brokers/health"),
-            // It makes the namespace last.
+            // Pulsar creates the default namespace last.
             Kind::Pulsar => self.answers("namespaces/public/default") && self.answers("brokers/health"),
             _ => TcpStream::connect((Ipv4Addr::LOCALHOST, self.place.ports[0])).is_ok(),
         }
@@ -94,11 +96,11 @@ impl Server {
         ask().is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"))
     }
 
-    /// Publishes one message; returns the time since the process started when its receipt is here.
+    /// Publishes one message and returns the time from the start of the process until the receipt.
     pub(crate) fn publish_to(&self, topic: &str) -> Result<Duration, Failed> {
         super::block_on(async {
             let client = super::pulsar::client(&self.address(), 1)?;
-            // A batch of one would only wait for others.
+            // Disable batching, which would only delay the single message.
             let options = ProducerOptions { batching: None, ..Default::default() };
             let producer = client.producer(topic, options).await.map_err(super::failed)?;
             producer.send(super::incompressible(1024)).await.map_err(super::failed)?;
@@ -107,19 +109,19 @@ impl Server {
         Ok(now() - self.started)
     }
 
-    /// `kill -9` and the same folder again. The clock starts anew.
+    /// Kills the server with SIGKILL and restarts it on the same directory. The startup clock is reset.
     pub(crate) fn kill_and_restart(&mut self) -> Result<(), Failed> {
         self.kill();
         (self.child, self.started) = spawn(&mut self.command)?;
         Ok(())
     }
 
-    /// A clean stop.
+    /// Stops the server cleanly.
     pub(crate) fn stop(mut self) -> Result<(), Failed> {
         self.terminate()
     }
 
-    /// A clean stop and the same folder again. The clock starts anew.
+    /// Stops the server cleanly and restarts it on the same directory. The startup clock is reset.
     pub(crate) fn stop_and_restart(&mut self) -> Result<(), Failed> {
         self.terminate()?;
         (self.child, self.started) = spawn(&mut self.command)?;
@@ -149,7 +151,7 @@ impl Server {
     }
 
     fn kill(&mut self) {
-        // An error means that it has ended already.
+        // An error means that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -163,7 +165,8 @@ impl Drop for Server {
 
 impl Place {
     pub(crate) fn new() -> Result<Self, Failed> {
-        // Below the ports that the system hands out: one of those could be taken by any connection while the server starts.
+        // Use ports below the ephemeral range, because any outgoing connection could take an ephemeral port while the
+        // server starts.
         let first = 10_000 + (std::process::id() % 2000) as u16 * 10;
         let mut free = (first..32_768).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
         let mut port = || free.next().ok_or_else(|| Failed("no free port".to_owned()));

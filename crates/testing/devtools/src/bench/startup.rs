@@ -1,4 +1,4 @@
-//! How long a start takes, on an empty folder and after `kill -9`.
+//! Measures the startup time, on an empty data directory and after `kill -9`.
 
 use std::process::Command;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::run::{self, Failed};
 
 #[derive(Parser)]
 pub(crate) struct StartupArgs {
-    /// Also: fill the folder with so many GB, kill -9, and measure the start on it
+    /// Also fill the data directory with this many GB, kill -9 the server, and measure its restart
     #[arg(long, value_name = "GB")]
     kill9_gb: Option<u64>,
 }
 
 const STARTS: usize = 10;
-/// Until "idle" is true: what a start left to do is done.
+/// How long to wait for background work from the startup to finish before idle memory is measured.
 const SETTLE: Duration = Duration::from_secs(3);
 
 pub(crate) fn startup(args: &StartupArgs) -> Result<(), Failed> {
@@ -42,7 +42,7 @@ pub(crate) fn startup(args: &StartupArgs) -> Result<(), Failed> {
         server.stop()?;
     }
     println!("| figure | value |\n|---|--:|");
-    println!("| start on an empty folder until healthy, median of {STARTS} | {:.1} ms |", median(healthy));
+    println!("| start on an empty directory until healthy, median of {STARTS} | {:.1} ms |", median(healthy));
     println!("| … until a message to a new topic is durable | {:.1} ms |", median(published));
     println!("| memory when idle | {:.1} MB |", median(idle));
     println!("| size of the binary | {:.1} MB |", size as f64 / 1e6);
@@ -61,8 +61,8 @@ pub(crate) fn startup(args: &StartupArgs) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Publishes to a topic with a subscription that takes nothing, so that all of it stays, and leaves while batches are
-/// under way.
+/// Publishes to a topic whose subscription consumes nothing, so that all data is retained. Returns while batches are
+/// still in flight.
 fn fill(server: &Server, gigabytes: u64) -> Result<(), Failed> {
     let topic = "persistent://public/default/fill";
     super::block_on(async {

@@ -1,4 +1,4 @@
-//! Which cases are run on which servers. A subject is one table.
+//! The benchmark suites: which cases run on which servers. Each subject of a suite is one result table.
 
 use super::case::Case;
 use super::figures::Versus;
@@ -6,15 +6,15 @@ use super::target::Kind::{self, Floor, Hulse, Kafka, KafkaNoSync, Pulsar};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Suite {
-    /// `costs`, `scale` and a reader that catches up
+    /// `costs`, `scale` and a catch-up reader
     Short,
-    /// Fixed rates, full load, one in flight, backlogs
+    /// Fixed rates, full load, one message in flight, backlogs
     Costs,
     /// From an idle server to 100 000 topics and 1 000 consumers
     Scale,
     /// Sizes, partitions and subscriptions as in the OpenMessaging Benchmark
     Workloads,
-    /// Publishing while something else happens
+    /// Publish latency during disturbances such as unloads, compaction and reconnections
     Calm,
 }
 
@@ -72,7 +72,7 @@ fn subject(title: &'static str, servers: &'static [Kind], cases: &str) -> Subjec
     Subject { title, servers, versus: Versus::FirstServer, cases }
 }
 
-/// One case for each of the details.
+/// Returns one case for each modifier in `details`.
 fn each(work: &str, details: &str) -> String {
     details.split_whitespace().map(|detail| format!("{work}+{detail} ")).collect()
 }

@@ -1,4 +1,4 @@
-//! Which server is measured.
+//! The kinds of server that can be benchmarked, and the `--target` option.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -12,28 +12,28 @@ use crate::run::{Failed, failed};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum Kind {
     Hulse,
-    /// Only receives, syncs and sends
+    /// The baseline server, which only receives, fsyncs and sends
     Floor,
-    /// The original
+    /// Apache Pulsar
     Pulsar,
-    /// With a sync before each answer
+    /// Apache Kafka, with an fsync before each response
     Kafka,
     KafkaNoSync,
-    /// Any Pulsar server that somebody else has started.
+    /// Any Pulsar server that was started externally.
     #[default]
     #[value(skip)]
     Running,
 }
 
-/// One server: where it listens, and the processes whose work is counted together.
+/// A server to benchmark: its addresses and the processes whose resource use is summed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Target {
     pub(crate) kind: Kind,
     pub(crate) label: String,
-    /// `pulsar://host:port`, or `pulsar+ssl://`; of Kafka `host:port`.
+    /// The service URL (`pulsar://host:port` or `pulsar+ssl://host:port`), or `host:port` for Kafka.
     pub(crate) address: String,
     pub(crate) pids: Vec<u32>,
-    /// `http://host:port`
+    /// The admin URL (`http://host:port`), if it is known.
     pub(crate) web: Option<String>,
     pub(crate) folder: Option<PathBuf>,
 }
@@ -45,7 +45,7 @@ impl Kind {
 }
 
 impl Target {
-    /// An HTTP request that must succeed.
+    /// Sends an HTTP request without a body. An error status is a failure.
     pub(crate) async fn ask(&self, method: Method, path: &str) -> Result<Bytes, Failed> {
         self.send(method, path, String::new()).await
     }
@@ -84,7 +84,7 @@ impl FromStr for Target {
     }
 }
 
-/// A service URL with one host and its port.
+/// Validates a service URL that has exactly one host and an explicit port.
 fn address(url: &str) -> Option<String> {
     let address = url.trim_end_matches('/');
     let (host, port) = address.strip_prefix("pulsar://").or(address.strip_prefix("pulsar+ssl://"))?.rsplit_once(':')?;

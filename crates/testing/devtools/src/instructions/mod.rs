@@ -1,7 +1,9 @@
-//! The guard against a hot path that grows: instructions of the release binary for one publish, its dispatch and its acknowledgement.
+//! A regression check for the hot path: counts the instructions that the release binary executes to publish, dispatch
+//! and acknowledge one message.
 //!
-//! One shard, one connection and one message in flight leave nothing to batch; the difference of two runs that last
-//! equally long leaves out start, stop and timers; [`profile`] leaves out chance and the C library.
+//! One shard, one connection and one message in flight rule out batching. Subtracting two runs of equal duration
+//! removes startup, shutdown and timers. [`profile`] excludes timing-dependent work and the C library. The expected
+//! counts are in `instructions.json`.
 
 mod profile;
 
@@ -23,20 +25,20 @@ use crate::run::{self, Failed, block_on, failed};
 
 #[derive(clap::Parser)]
 pub(crate) struct Args {
-    /// The server's binary. None: built for release
+    /// Server binary [default: a release build]
     #[arg(long, value_name = "PATH")]
     hulse: Option<String>,
-    /// Take the counts as the expected ones from now on
+    /// Store the measured counts as the new expected counts
     #[arg(long)]
     write: bool,
-    /// Also list the functions that cost most; builds the binary with its symbols
+    /// Also list the most expensive functions; builds the binary with symbols
     #[arg(long)]
     functions: bool,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Expected {
-    /// Another one makes other code, of which the counts say nothing.
+    /// The compiler version. The counts do not apply to another version, which generates different code.
     compiler: String,
     tolerated_percent: u64,
     instructions: BTreeMap<String, u64>,
@@ -46,7 +48,7 @@ struct Expected {
 struct Run {
     subscription: SubType,
     messages: u64,
-    /// Pauses make it last so long.
+    /// The minimum duration of the run, which is reached by pausing.
     at_least: Duration,
 }
 
@@ -61,7 +63,8 @@ const EXPECTED: &str = "crates/testing/devtools/instructions.json";
 const CASES: [(&str, SubType); 2] = [("exclusive", SubType::Exclusive), ("key_shared", SubType::KeyShared)];
 const SHORT_MESSAGES: u64 = 200;
 const LONG_MESSAGES: u64 = 2200;
-/// A server that gets its messages more slowly rests between them, which is work, too.
+/// The maximum duration of a valid run. In a slower run the server goes idle between messages, which also costs
+/// instructions.
 const SLOWEST: Duration = Duration::from_secs(25);
 
 pub(crate) fn run(args: &Args) -> Result<(), Failed> {
@@ -80,7 +83,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
         let counted = functions.values().sum();
         let before = expected.instructions.insert(name.to_owned(), counted).unwrap_or(0);
         println!(
-            "{name}: {counted} instructions a message; expected {before}, and {} % more at most",
+            "{name}: {counted} instructions per message; expected {before}, with a tolerance of {} %",
             expected.tolerated_percent
         );
         verdicts.push(verdict(counted as f64 / before as f64, expected.tolerated_percent));
@@ -90,7 +93,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
             functions.iter().take(40).for_each(|(function, count)| println!("{count:8} {function}"));
         }
     }
-    let advice = "`cargo xtask instructions --write` takes the new counts";
+    let advice = "`cargo xtask instructions --write` stores the new counts";
     if args.write {
         let text = serde_json::to_string_pretty(&Expected { compiler, ..expected }).map_err(failed)?;
         fs::write(EXPECTED, text + "\n").map_err(failed)?;
@@ -98,17 +101,17 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
         eprintln!("SKIPPED: the expected counts are those of {}; {advice}", expected.compiler);
     } else if verdicts.contains(&Verdict::More) {
         return Err(Failed(format!(
-            "a message costs more than it did: `--functions` shows where; if it is worth it, {advice}"
+            "the instruction count per message has grown: `--functions` shows where; if this is intended, {advice}"
         )));
     } else if verdicts.contains(&Verdict::Fewer) {
-        eprintln!("a message costs less than it did: {advice}");
+        eprintln!("the instruction count per message has dropped: {advice}");
     }
     Ok(())
 }
 
 fn skip(args: &Args, why: &str) -> Result<(), Failed> {
     eprintln!("SKIPPED: instructions are not counted, because {why}");
-    if args.write { Err(Failed(format!("{EXPECTED} stays as it is"))) } else { Ok(()) }
+    if args.write { Err(Failed(format!("{EXPECTED} was not updated"))) } else { Ok(()) }
 }
 
 fn obstacle() -> Option<&'static str> {
@@ -127,7 +130,7 @@ fn verdict(ratio: f64, tolerated_percent: u64) -> Verdict {
     }
 }
 
-/// For one message, by function. `None`: the run was too slow to say.
+/// Returns the instructions per message by function, or `None` if the run was too slow to be valid.
 fn count(binary: &str, subscription: SubType) -> Result<Option<BTreeMap<String, u64>>, Failed> {
     let (long, took) = record(binary, Run { subscription, messages: LONG_MESSAGES, at_least: Duration::ZERO })?;
     if took > SLOWEST {
@@ -139,20 +142,20 @@ fn count(binary: &str, subscription: SubType) -> Result<Option<BTreeMap<String, 
     }
     let functions = Profile::parse(&long).per_message(&Profile::parse(&short), LONG_MESSAGES - SHORT_MESSAGES);
     if functions.is_empty() {
-        Err(Failed("cannot understand what callgrind has written".to_owned()))
+        Err(Failed("cannot parse the output of callgrind".to_owned()))
     } else {
         Ok(Some(functions))
     }
 }
 
-/// What callgrind writes about the whole life of a server, and how long the messages took.
+/// Runs a server under callgrind from start to stop. Returns callgrind's output and how long the messages took.
 fn record(binary: &str, run: Run) -> Result<(String, Duration), Failed> {
     let folder = Folder::new()?;
     let counts = folder.path().join("counts");
     let mut valgrind = std::process::Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--quiet", "--vgdb=no"]).args(profile::FORMAT);
     valgrind.arg(format!("--callgrind-out-file={}", counts.display())).arg(binary);
-    // Else the clock would decide which thread commits.
+    // Without these settings, timing would decide which thread commits.
     let settings = ["numIOThreads=1", "journalCommitOnIoThreads=false"].map(str::to_owned);
     let mut server = Server::hulse(valgrind, &settings)?;
     server.wait_until_healthy()?;
@@ -176,7 +179,7 @@ async fn exchange(address: &str, Run { subscription, messages, at_least }: Run) 
     let payload = incompressible(1024);
     let started = now();
     for sequence_id in 0..messages {
-        // Few pauses, each shorter than the periods of the server's timers.
+        // Pause rarely, and each time for less than the periods of the server's timers.
         if now() - started < at_least.mul_f64(sequence_id as f64 / messages as f64) {
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
@@ -194,7 +197,7 @@ async fn exchange(address: &str, Run { subscription, messages, at_least }: Run) 
         encode_payload_command(CommandSend { sequence_id, ..Default::default() }, block.len(), &mut connection.unsent);
         connection.unsent.extend_from_slice(&block);
         match (connection.hear().await?, connection.hear().await?) {
-            // It leaves with the next message, so that the server always finds both in one read.
+            // The ACK is sent together with the next message, so that the server always gets both in one read.
             (Command::SendReceipt(_), Command::Message(message))
             | (Command::Message(message), Command::SendReceipt(_)) => {
                 connection.say(CommandAck { message_id: vec![message.message_id], ..Default::default() });

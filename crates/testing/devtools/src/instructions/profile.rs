@@ -1,12 +1,14 @@
-//! Callgrind's counts, and what two runs of different lengths say about one message.
+//! Parses callgrind's output and derives the per-message instruction counts from two runs with different message
+//! counts.
 
 use std::collections::{BTreeMap, HashMap};
 
-/// How callgrind must write for [`Profile::parse`].
+/// The callgrind options that produce the format that [`Profile::parse`] expects.
 pub(super) const FORMAT: [&str; 4] =
     ["--dump-instr=yes", "--dump-line=no", "--compress-pos=no", "--compress-strings=no"];
 
-/// The program's own instructions, by object and address. Shared libraries are left out: they choose their code by the processor.
+/// The execution counts of the program's own instructions, by object and address. Shared libraries are excluded,
+/// because they select code according to the processor.
 pub(super) struct Profile<'a>(HashMap<(&'a str, &'a str), Instruction<'a>>);
 
 #[derive(Default, Clone, Copy)]
@@ -24,7 +26,7 @@ impl<'a> Profile<'a> {
             match line.split_once(['=', ' ']) {
                 Some(("ob", path)) => object = path.rsplit('/').next().unwrap_or(path),
                 Some(("fn", name)) => function = name,
-                // The next line is the sum of what was called, which is counted where it lies.
+                // The next line is the inclusive cost of the call, which is already counted in the callee.
                 Some(("calls", _)) => drop(lines.next()),
                 Some((address, runs)) if address.starts_with("0x") && !object.contains(".so") => {
                     instructions.entry((object, address)).or_insert(Instruction { function, runs: 0 }).runs +=
@@ -36,10 +38,11 @@ impl<'a> Profile<'a> {
         Profile(instructions)
     }
 
-    /// Instructions for each of the `messages` that this run had more than `shorter`, by function.
+    /// Returns the instructions per message by function. `messages` is how many more messages this run had than
+    /// `shorter`.
     ///
-    /// Each instruction counts a whole number of times, rounded down unless a tenth at most is missing. So what threads do only when they
-    /// happen to meet counts for nothing.
+    /// Each instruction's count per message is rounded down to a whole number, unless it is within a tenth of the next
+    /// one. Work that occurs only when threads happen to contend is therefore not counted.
     pub(super) fn per_message(&self, shorter: &Profile, messages: u64) -> BTreeMap<String, u64> {
         let mut functions = BTreeMap::new();
         for (place, Instruction { function, runs }) in &self.0 {

@@ -1,4 +1,4 @@
-//! The list of cases, and how they are told of.
+//! The list of client test cases, and the runner that reports their results.
 
 use std::time::Duration;
 
@@ -12,44 +12,44 @@ use super::{crashes, ends, single, written};
 use crate::bench::bookie::Version;
 use crate::run::Failed;
 
-/// For one that hangs; those that wait for a bookie to be replaced take the longest.
+/// The timeout for a hanging case. Cases that wait for a bookie to be replaced take the longest.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Case {
-    /// Entries, length and what the owner says about a ledger, until it is deleted
+    /// Entries, length and custom metadata are read back, and the ledger is deleted
     WriteAndRead,
-    /// Every kind of digest, with and without a password
+    /// Every digest type, with and without a password
     Digests,
-    /// From nothing to the largest frame
+    /// Entry sizes from zero to the largest frame
     Sizes,
-    /// Several entries in one answer
+    /// Several entries in one response
     BatchReads,
-    /// Readers that do not disturb the writer see what is confirmed
+    /// Readers that do not fence the writer see the confirmed entries
     Unclosed,
-    /// Recovery closes a ledger behind what was acknowledged, and its writer is out
+    /// Recovery closes a ledger at the last acknowledged entry and fences its writer
     Fencing,
-    /// The same without any entry
+    /// Recovery and fencing of a ledger without entries
     Empty,
-    /// Two clients recover a ledger at once and find the same end
+    /// Two clients recover a ledger concurrently and find the same last entry
     RacingRecoveries,
-    /// A reader is woken by the next entry
+    /// A long-polling reader is woken by the next entry
     LongPoll,
-    /// The last entry is known to readers without another add
+    /// An explicit LAC makes the last entry visible to readers without another add
     ExplicitLac,
     /// Ledgers whose ids the caller chooses
     OwnIds,
     /// Adds that are confirmed before they are durable
     DeferredSync,
-    /// What is free on the disks of all bookies
+    /// Free disk space of all bookies
     DiskSpace,
-    /// Which entries each bookie holds
+    /// The list of entries that each bookie holds
     ListsOfEntries,
-    /// A bookie is killed under a writer and replaced; another client recovers the ledger without it
+    /// A bookie is killed during writing and replaced; another client recovers the ledger without it
     LostBookie,
-    /// All bookies of a ledger are killed under its writer: nothing acknowledged is lost
+    /// All bookies of a ledger are killed during writing; no acknowledged entry is lost
     AllCrash,
-    /// What a lost bookie had is copied to another one; needs auto-recovery
+    /// The entries of a lost bookie are re-replicated; needs auto-recovery
     ReReplication,
 }
 
@@ -77,7 +77,7 @@ impl Case {
     }
 }
 
-/// Prints a line for each case, and fails if one has failed.
+/// Runs the cases and prints one line for each. Returns an error if any case failed.
 pub(super) async fn run(uri: &ServiceUri, cases: &[Case], versions: &[Version], keeper: &Keeper) -> Result<(), Failed> {
     let cases = if cases.is_empty() { Case::value_variants() } else { cases };
     let (mut passed, mut failed, mut skipped) = (0, 0, 0);

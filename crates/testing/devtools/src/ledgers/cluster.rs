@@ -1,4 +1,4 @@
-//! Clients of the cluster, and the way to whoever runs its bookies.
+//! Creates clients of the cluster under test, and kills and restarts its bookies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,22 +19,23 @@ use super::outcome::{Ended, Outcome, equal};
 use crate::bench::bookie::Version;
 use crate::run;
 
-/// The programs that use other clients know it, too.
+/// The ledger password, which the test programs of other clients also use.
 const PASSWORD: &[u8] = b"secret";
 
-/// For one request to a bookie.
+/// The timeout of one request to a bookie.
 const REQUEST: Duration = Duration::from_secs(5);
 
-/// For what happens while bookies are away.
+/// The timeout for work that runs while bookies are down.
 const ABSENCE: Duration = Duration::from_secs(150);
 
-/// Who ends and starts bookies.
+/// The commands that kill and restart bookies.
 #[derive(clap::Args, Clone, Default)]
 pub(crate) struct Keeper {
-    /// Ends a bookie at once; its port is added. Without it `kill PORT` is printed, and a line is read when that is done
+    /// Command that kills a bookie; the port is appended. Without it, `kill PORT` is printed and an input line signals
+    /// completion
     #[arg(long, value_name = "COMMAND", requires = "start")]
     kill: Option<String>,
-    /// Starts the bookie again on what it has kept, and returns when it serves
+    /// Command that restarts a bookie on its existing data and returns once it is serving
     #[arg(long, value_name = "COMMAND", requires = "kill")]
     start: Option<String>,
 }
@@ -51,10 +52,11 @@ impl Cluster {
         Cluster { uri: uri.clone(), version, keeper: keeper.clone() }
     }
 
-    /// With a session and connections of its own, so that nothing but the bookies and the metadata connects it with others.
+    /// Creates a client with its own session and connections, so that it shares only the bookies and the metadata with
+    /// other clients.
     pub(super) async fn client(&self) -> Outcome<Client> {
         let root = LedgersRoot::default();
-        equal(self.uri.ledgers_root.as_str(), root.as_str(), "where ledgers lie")?;
+        equal(self.uri.ledgers_root.as_str(), root.as_str(), "the ledgers root")?;
         let store = metadata::connect(&self.uri.store, &ConnectOptions::default()).await?;
         let config = RemoteConfig {
             protocol: self.version.protocol(),
@@ -68,7 +70,7 @@ impl Cluster {
         Ok(Client { store, bookies: Arc::new(bookies), config })
     }
 
-    /// Kills bookies, and starts them again when `work` is done, however it ended.
+    /// Kills `bookies`, runs `work`, and restarts them whether or not it succeeded.
     pub(super) async fn without<T>(&self, bookies: &[BookieId], work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
         for bookie in bookies {
             self.kill(bookie).await?;
@@ -87,7 +89,7 @@ impl Cluster {
     async fn order(&self, what: &str, command: Option<&str>, bookie: &BookieId) -> Outcome {
         let port = bookie.0.rsplit(':').next().unwrap_or_default();
         let (order, command) = (format!("{what} {port}"), command.map(|command| format!("{command} {port}")));
-        // On a thread of its own: sessions and connections are served by this one.
+        // Block on another thread, because this one serves the sessions and connections.
         let done = spawn_blocking(move || match command {
             Some(command) => run::command("sh", &["-c", &command], &[]).map_err(|run::Failed(why)| Ended::Failed(why)),
             None => ask(&order),
@@ -96,11 +98,11 @@ impl Cluster {
     }
 }
 
-/// Prints a line, and returns when somebody has answered with another.
+/// Prints a line and waits for a line on standard input.
 pub(super) fn ask(order: &str) -> Outcome {
     println!("{order}");
     match std::io::stdin().read_line(&mut String::new())? {
-        0 => Err(Ended::Skipped(format!("nobody answers to `{order}`"))),
+        0 => Err(Ended::Skipped(format!("no response to `{order}` on standard input"))),
         _ => Ok(()),
     }
 }
@@ -112,19 +114,19 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// `quorums` of new ledgers: ensemble, write quorum, ack quorum.
+    /// Returns a ledger client. `quorums` are the ensemble size, write quorum and ack quorum of new ledgers.
     pub(super) fn ledgers(&self, quorums: (u32, u32, u32)) -> Ledgers {
         let password = Bytes::from_static(PASSWORD);
         self.ledgers_with(quorums, LedgersConfig { password, ..LedgersConfig::default() })
     }
 
     pub(super) fn ledgers_with(&self, (ensemble, write, ack): (u32, u32, u32), config: LedgersConfig) -> Ledgers {
-        let quorums = Quorums::new(ensemble, write, ack).expect("cases ask for quorums that are possible");
+        let quorums = Quorums::new(ensemble, write, ack).expect("the cases use valid quorums");
         let config = LedgersConfig { quorums, ..config };
         Ledgers::over(self.store.clone(), self.bookies.clone(), config, StdRng::from_os_rng())
     }
 
-    /// For what is asked of one bookie and no other.
+    /// Returns a client for requests to one specific bookie.
     pub(super) async fn bookie(&self, id: &BookieId) -> Outcome<RemoteBookie> {
         let (host, port) = resolve(&*self.store, &LedgersRoot::default(), id).await?;
         Ok(RemoteBookie::new(&format!("{host}:{port}"), self.config.clone(), &Handle::current()))

@@ -1,4 +1,4 @@
-//! Bookies that are killed.
+//! Test cases in which bookies are killed.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub(super) async fn lost_bookie(cluster: &Cluster) -> Outcome {
     let ledger = writer.ledger();
     append(&mut writer, 0..200).await?;
     let lost = members(&writing, ledger).await?.remove(1);
-    // It is on every bookie, and nobody writes to it any more.
+    // This second ledger spans all bookies and is no longer written to.
     let everywhere = cluster.client().await?.ledgers((4, 3, 2));
     let mut abandoned = everywhere.write(Vec::new()).await?;
     append(&mut abandoned, 0..50).await?;
@@ -27,13 +27,13 @@ pub(super) async fn lost_bookie(cluster: &Cluster) -> Outcome {
             "the end of another ledger",
         )?;
         expect(&reading, abandoned.ledger(), 0..50).await?;
-        // Nobody could take over from the lost bookie.
+        // Delete it, because no bookie is left that could replace the lost one in its ensemble.
         reading.delete(abandoned.ledger()).await?;
         append(&mut writer, 200..500).await?;
         let segments = segments(&writing, ledger).await?;
         let [_, last] = &segments[..] else { return holds(false, &format!("one bookie was replaced: {segments:?}")) };
-        holds(!last.bookies.contains(&lost), "another bookie has taken over")?;
-        holds((200..500).contains(&last.first_entry.0), "it did so behind what was confirmed")?;
+        holds(!last.bookies.contains(&lost), "another bookie has replaced the lost one")?;
+        holds((200..500).contains(&last.first_entry.0), "the new fragment starts after the confirmed entries")?;
         equal(reading.open_recover(ledger).await?.last_confirmed, EntryId(499), "the end after recovery")?;
         expect(&reading, ledger, 0..500).await
     };
@@ -54,7 +54,7 @@ pub(super) async fn all_crash(cluster: &Cluster) -> Outcome {
     while writer.last_confirmed() < EntryId(120) {
         writer.progress().await;
     }
-    // The others are on their way.
+    // The remaining entries are still in flight.
     cluster.without(&members(&writing, ledger).await?, async { Ok(()) }).await?;
     let reading = cluster.client().await?.ledgers((3, 3, 2));
     let EntryId(last) = reading.open_recover(ledger).await?.last_confirmed;

@@ -1,4 +1,4 @@
-//! Ledgers that their writer does not close.
+//! Test cases for ledgers that their writer has not closed: reading, recovery and fencing.
 
 use bookkeeper_proto::{EntryId, LedgerState};
 use ledger::LedgerError;
@@ -12,10 +12,10 @@ pub(super) async fn unclosed(cluster: &Cluster) -> Outcome {
     let mut writer = writing.write(Vec::new()).await?;
     let ledger = writer.ledger();
     append(&mut writer, 0..49).await?;
-    // It carries the LAC of those before it to the bookies.
+    // This add carries the LAC of the earlier entries to the bookies.
     append(&mut writer, 49..50).await?;
     let found = reading.open_read_only(ledger).await?;
-    equal((found.metadata.state, found.last_confirmed), (LedgerState::Open, EntryId(48)), "what readers know")?;
+    equal((found.metadata.state, found.last_confirmed), (LedgerState::Open, EntryId(48)), "the state and LAC that a reader sees")?;
     expect(&reading, ledger, 0..49).await?;
     let is_absence =
         |error: &LedgerError| matches!(error, LedgerError::Bookie { source, .. } if source.proves_absence());
@@ -48,7 +48,7 @@ pub(super) async fn empty(cluster: &Cluster) -> Outcome {
     let writer = writing.write(Vec::new()).await?;
     let ledger = writer.ledger();
     let found = reading.open_recover(ledger).await?;
-    equal(found.metadata.state, LedgerState::Closed { last_entry: EntryId::NONE, length: 0 }, "the end of nothing")?;
+    equal(found.metadata.state, LedgerState::Closed { last_entry: EntryId::NONE, length: 0 }, "the state of a recovered empty ledger")?;
     expect_fenced(writer).await?;
     Ok(reading.delete(ledger).await?)
 }
@@ -62,7 +62,7 @@ pub(super) async fn racing_recoveries(cluster: &Cluster) -> Outcome {
         append(&mut writer, 0..entries).await?;
         let (found, also_found) = tokio::join!(one.open_recover(ledger), other.open_recover(ledger));
         let ends = (found?.last_confirmed, also_found?.last_confirmed);
-        equal(ends, (EntryId(entries - 1), EntryId(entries - 1)), "what both find")?;
+        equal(ends, (EntryId(entries - 1), EntryId(entries - 1)), "the last entries that both recoveries find")?;
         expect(&one, ledger, 0..entries).await?;
         writing.delete(ledger).await?;
     }

@@ -1,4 +1,4 @@
-//! What cases write, and expect to find again.
+//! Writes and verifies the deterministic entries that the test cases use.
 
 use std::ops::Range;
 
@@ -8,12 +8,12 @@ use ledger::{AddError, Ledgers, OpenLedger, WriteError};
 
 use super::outcome::{Ended, Outcome, equal, refused};
 
-/// The programs that use other clients write the same.
+/// Returns the payload of entry `id`. The test programs of other clients write the same payloads.
 pub(super) fn entry(id: i64) -> Bytes {
     format!("entry {id} ").repeat(1 + (id % 50) as usize).into()
 }
 
-/// Adds these entries, all on their way at once, and returns when they are confirmed.
+/// Adds the entries concurrently and waits until all are confirmed.
 pub(super) async fn append(writer: &mut OpenLedger<'_>, entries: Range<i64>) -> Outcome {
     for id in entries.clone() {
         equal(writer.add(entry(id))?, EntryId(id), "id of an entry")?;
@@ -24,7 +24,7 @@ pub(super) async fn append(writer: &mut OpenLedger<'_>, entries: Range<i64>) -> 
     equal(writer.last_confirmed(), EntryId(entries.end - 1), "last add confirmed")
 }
 
-/// Reads these entries.
+/// Reads the entries and checks their ids and payloads.
 pub(super) async fn expect(ledgers: &Ledgers, ledger: LedgerId, entries: Range<i64>) -> Outcome {
     let mut next = entries.start;
     while next < entries.end {
@@ -37,20 +37,20 @@ pub(super) async fn expect(ledgers: &Ledgers, ledger: LedgerId, entries: Range<i
     Ok(())
 }
 
-/// The writer finds out that somebody else has recovered its ledger.
+/// Checks that the next add fails because another client has recovered the ledger.
 pub(super) async fn expect_fenced(mut writer: OpenLedger<'_>) -> Outcome {
     writer.add(entry(writer.last_confirmed().0 + 1))?;
     let is_fenced = |error: &WriteError| matches!(error, WriteError::Add(AddError::Fenced { .. }));
     refused(writer.close().await, is_fenced, "an add to a recovered ledger")
 }
 
-/// Where the ledger's entries lie, as the metadata say.
+/// Returns the ledger's fragments from its metadata.
 pub(super) async fn segments(ledgers: &Ledgers, ledger: LedgerId) -> Outcome<Vec<Segment>> {
     let metadata = ledgers.metadata(ledger).await?;
     Ok(metadata.ok_or_else(|| Ended::Failed(format!("no ledger {ledger}")))?.segments)
 }
 
-/// The bookies of a ledger whose ensemble has not changed.
+/// Returns the bookies of a ledger whose ensemble has not changed.
 pub(super) async fn members(ledgers: &Ledgers, ledger: LedgerId) -> Outcome<Vec<BookieId>> {
     Ok(segments(ledgers, ledger).await?.remove(0).bookies)
 }

@@ -1,4 +1,4 @@
-//! Ledgers shared with another client, closed and not.
+//! Interoperability test that exchanges closed and open ledgers with another BookKeeper client.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use tokio::task::spawn_blocking;
@@ -7,7 +7,7 @@ use super::cluster::{Cluster, ask};
 use super::entries::{append, expect, expect_fenced};
 use super::outcome::{Outcome, equal};
 
-/// The other client writes as many.
+/// The number of entries per ledger, which must match the other client's.
 const ENTRIES: i64 = 100;
 
 pub(super) async fn write(cluster: &Cluster) -> Outcome {
@@ -22,7 +22,7 @@ pub(super) async fn write(cluster: &Cluster) -> Outcome {
 }
 
 pub(super) async fn read(cluster: &Cluster, ids: &[i64]) -> Outcome {
-    // Theirs have other quorums.
+    // These quorums are unused; existing ledgers have their own.
     let ledgers = cluster.client().await?.ledgers((1, 1, 1));
     for ledger in ids.iter().copied().map(LedgerId) {
         equal(ledgers.open_recover(ledger).await?.last_confirmed, EntryId(ENTRIES - 1), "the end")?;

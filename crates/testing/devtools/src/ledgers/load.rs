@@ -1,4 +1,4 @@
-//! Adds at a fixed rate from one task, as a broker would do them, and what their writer feels.
+//! Adds entries at a fixed rate from one task, as a broker does, and records their latency.
 
 use std::mem::take;
 use std::pin::pin;
@@ -15,11 +15,11 @@ use super::outcome::{Ended, Outcome};
 use crate::bench::incompressible;
 use crate::bench::latencies::Latencies;
 
-// The program with the original's client does the same.
+// The test program that uses BookKeeper's Java client has the same interval and entry size.
 const EVERY: Duration = Duration::from_millis(1);
 pub(super) const BYTES: usize = 1024;
 
-/// The writer of a new ledger on three bookies or more.
+/// A load generator that writes a new ledger on three or more bookies.
 pub(super) struct Load {
     ledgers: Arc<Ledgers>,
     writer: LedgerWriter,
@@ -55,8 +55,8 @@ impl Load {
         self.writer.ledger()
     }
 
-    /// Sends an entry each time one is due until `work` is done, and waits until all are confirmed: what it has felt
-    /// meanwhile, and what came of the work.
+    /// Adds entries at the fixed rate until `work` is done, and then waits until all are confirmed. Returns the latency
+    /// statistics of that period and the result of `work`.
     pub(super) async fn beside<T>(&mut self, work: impl Future<Output = T>) -> Outcome<(Felt, T)> {
         let (started, mut sent, mut work) = (Instant::now(), 0, pin!(work));
         let mut done = None;
@@ -66,8 +66,8 @@ impl Load {
             {
                 return Ok((take(&mut self.felt), done));
             }
-            // Any order is right: what has been heard stays in its queue, what is due stays due, and work that is done is
-            // not asked again.
+            // Any branch order is correct: received events stay queued, a due add stays due, and finished work is not
+            // polled again.
             tokio::select! {
                 result = &mut work, if done.is_none() => done = Some(result),
                 Some(heard) = self.heard.recv() => self.hear(heard),
@@ -106,7 +106,7 @@ impl Load {
                         let _ = sender.send(Heard::Succession(ledgers.replace_bookies(&vacancies).await));
                     });
                 }
-                WriterEffect::TellLac(_) => unreachable!("nobody asks for it"),
+                WriterEffect::TellLac(_) => unreachable!("the load never requests an explicit LAC"),
                 WriterEffect::Seal { .. } => return Err(Ended::Failed("the ledger has ended".to_owned())),
             }
         }
@@ -123,12 +123,12 @@ struct Ends(UnboundedSender<Heard>);
 
 impl AddSink for Ends {
     fn added(&self, done: Vec<AddDone>) {
-        // Who has ended needs no answer.
+        // An error means that the load has ended and needs no result.
         let _ = self.0.send(Heard::Added(done));
     }
 }
 
-/// What the writer of a ledger has felt.
+/// The add latencies and the longest pause that a ledger's writer has observed.
 #[derive(Default)]
 pub(super) struct Felt {
     latencies: Latencies,

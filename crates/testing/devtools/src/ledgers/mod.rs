@@ -1,8 +1,9 @@
-//! Our BookKeeper client on a running cluster, whoever serves its bookies.
+//! Tests and benchmarks Hulse's BookKeeper client against a running cluster of Hulse or Java bookies.
 //!
-//! Read first: [`Case`], the list of what is asked of a client. Cases lie by subject in `written`, `ends`, `single` and `crashes`;
-//! `cluster` has clients for them and the way to whoever runs the bookies. `exchange` shares ledgers with another client, `outage`
-//! measures adds while a bookie goes, `replication` while its data are copied; `takeover` has a writer for tests that cut it off.
+//! Read first: [`Case`], the list of test cases, which is also the place to add one. The cases are implemented by
+//! subject in `written`, `ends`, `single` and `crashes`. `cluster` creates clients and kills and restarts bookies.
+//! `exchange` shares ledgers with another client. `outage` measures add latency while a bookie is killed, and
+//! `replication` while its data is re-replicated. `takeover` provides a writer for tests that cut it off.
 
 mod cases;
 mod cluster;
@@ -30,30 +31,31 @@ use crate::run::{Failed, block_on};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// What is asked of a client, case by case: PASS, FAIL or SKIP, and why; needs four bookies
+    /// Run the client test cases and print PASS, FAIL or SKIP with the reason for each; needs four bookies
     Cases(Cases),
-    /// Writes a closed ledger and an open one, prints their ids, and reads a line: by then another client has recovered the second
+    /// Write a closed and an open ledger, print their ids, and wait for an input line that signals that another client
+    /// has recovered the open one
     Write { uri: ServiceUri },
-    /// Recovers and reads ledgers that another client has written in the same way
+    /// Recover and read ledgers that another client has written with the same entries
     Read {
         uri: ServiceUri,
         #[arg(required = true)]
         ledgers: Vec<i64>,
     },
-    /// Writes a ledger until a line tells it to stop, or it cannot go on; says what is confirmed, and how long that took
+    /// Write a ledger until an input line arrives or the writer fails; print the confirmed entries and their latency
     Append { uri: ServiceUri },
-    /// Recovers such a ledger, whoever writes it, prints the last entry, and reads all of them
+    /// Recover a ledger written by `append`, fencing its writer, then print its last entry and read all entries
     TakeOver { uri: ServiceUri, ledger: i64 },
-    /// Adds at a fixed rate; half-way a bookie of the ledger is killed
+    /// Measure add latency at a fixed rate; a bookie of the ledger is killed halfway through
     Outage {
         uri: ServiceUri,
         #[command(flatten)]
         keeper: Keeper,
     },
-    /// Writes closed ledgers, has a bookie killed, and measures how auto-recovery copies its data, and adds meanwhile
+    /// Write closed ledgers, kill a bookie, and measure the re-replication rate and the add latency during it
     Replication {
         uri: ServiceUri,
-        /// How much is written before (10^6 bytes); the bookies hold it three times
+        /// MB (10^6 bytes) to write in advance; the bookies store three copies
         #[arg(long, default_value_t = 1000)]
         megabytes: u64,
     },
@@ -63,9 +65,9 @@ pub(crate) enum Command {
 pub(crate) struct Cases {
     /// `metadataServiceUri` of the cluster
     uri: ServiceUri,
-    /// None: all
+    /// Cases to run [default: all]
     cases: Vec<Case>,
-    /// Versions of the protocol that ordinary requests are spoken in
+    /// Protocol versions to use for ordinary requests
     #[arg(long, value_delimiter = ',', default_value = "v2,v3")]
     protocols: Vec<Version>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! What a writer feels of a bookie that goes.
+//! Measures the add latency while a bookie is killed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use super::entries::members;
 use super::load::Load;
 use super::outcome::Outcome;
 
-// The program with the original's client does the same.
+// The test program that uses BookKeeper's Java client has the same durations.
 pub(super) const WARMUP: Duration = Duration::from_secs(5);
-/// Before the bookie is killed, and again after it.
+/// The length of the measured windows before and after the bookie is killed.
 pub(super) const MEASURED: Duration = Duration::from_secs(10);
 
 pub(super) async fn measure(cluster: &Cluster) -> Outcome {

@@ -1,4 +1,4 @@
-//! How a case ends.
+//! The outcome of a test case, and the assertions that produce it.
 
 use std::error::Error;
 use std::fmt::Debug;
@@ -7,11 +7,11 @@ use crate::run::failed;
 
 pub(super) type Outcome<T = ()> = Result<T, Ended>;
 
-/// Why a case did not pass.
+/// The reason why a case did not pass.
 #[derive(Debug)]
 pub(super) enum Ended {
     Failed(String),
-    /// It cannot be tried here.
+    /// The case cannot run on this cluster.
     Skipped(String),
 }
 
@@ -31,13 +31,13 @@ pub(super) fn equal<T: PartialEq + Debug>(found: T, expected: T, what: &str) -> 
 }
 
 pub(super) fn holds(is_so: bool, what: &str) -> Outcome {
-    if is_so { Ok(()) } else { Err(Ended::Failed(format!("it does not hold: {what}"))) }
+    if is_so { Ok(()) } else { Err(Ended::Failed(format!("check failed: {what}"))) }
 }
 
-/// For what has to be refused: `is_expected` knows the right reason.
+/// Checks that `result` is an error for which `is_expected` returns true.
 pub(super) fn refused<T, E: Error>(result: Result<T, E>, is_expected: impl Fn(&E) -> bool, what: &str) -> Outcome {
     match result {
-        Ok(_) => Err(Ended::Failed(format!("{what} went well"))),
+        Ok(_) => Err(Ended::Failed(format!("{what} succeeded unexpectedly"))),
         Err(error) if is_expected(&error) => Ok(()),
         Err(error) => Err(Ended::Failed(format!("{what}: {}", failed(error).0))),
     }

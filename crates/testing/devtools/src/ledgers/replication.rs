@@ -1,4 +1,4 @@
-//! How fast auto-recovery copies what a lost bookie had, and what a writer feels of it.
+//! Measures how fast auto-recovery re-replicates a lost bookie's data, and the add latency during that time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use super::outage::{MEASURED, WARMUP};
 use super::outcome::{Ended, Outcome, holds};
 use crate::bench::incompressible;
 
-/// In each ledger that is to be copied.
+/// The number of entries in each ledger that is to be re-replicated.
 const ENTRIES: u64 = 10_000;
 const LEDGER_BYTES: u64 = ENTRIES * BYTES as u64;
-/// On their way at once while these are written.
+/// The number of adds in flight while those ledgers are written.
 const WINDOW: usize = 1000;
-/// Between two looks at who holds the ledgers.
+/// The interval between checks of the ledgers' ensembles.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
 pub(super) async fn measure(cluster: &Cluster, megabytes: u64) -> Outcome {
@@ -44,7 +44,7 @@ pub(super) async fn measure(cluster: &Cluster, megabytes: u64) -> Outcome {
     let (mut left, after) = begun?;
     println!("until the first ledgers are copied, {:.1} s: {felt}", after.as_secs_f64());
 
-    holds(!left.is_empty(), "so much was written that its copying can be measured")?;
+    holds(!left.is_empty(), "enough data was written to measure its re-replication")?;
     let (count, began) = (left.len() as u64, Instant::now());
     let ends = async {
         while !left.is_empty() {
@@ -73,7 +73,7 @@ async fn fill(ledgers: &Ledgers) -> Outcome<LedgerId> {
     Ok(ledger)
 }
 
-/// Returns when some of these ledgers are not with that bookie any more: those that are.
+/// Waits until `bookie` has been replaced in at least one of the ledgers `held`, and returns those that still use it.
 async fn until_fewer(ledgers: &Ledgers, bookie: &BookieId, held: Vec<LedgerId>) -> Outcome<Vec<LedgerId>> {
     loop {
         let left = still_with(ledgers, bookie, held.clone()).await?;

@@ -1,4 +1,4 @@
-//! What a client asks of one bookie at a time, and what readers hear of a writer.
+//! Test cases for requests to individual bookies, and for how readers learn a writer's LAC.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(super) async fn long_poll(cluster: &Cluster) -> Outcome {
     holds(has_news? && reader.last_confirmed > known, "the next entry wakes it")?;
     let last = writer.close().await?;
     let has_news = ledgers.follow(&mut reader, patience).await?;
-    holds(has_news && reader.last_confirmed == last, "it hears of the end")?;
+    holds(has_news && reader.last_confirmed == last, "the reader learns that the ledger is closed")?;
     Ok(ledgers.delete(reader.ledger).await?)
 }
 
@@ -35,7 +35,7 @@ pub(super) async fn explicit_lac(cluster: &Cluster) -> Outcome {
     let ledger = writer.ledger();
     append(&mut writer, 0..5).await?;
     writer.tell_lac().await;
-    equal(ledgers.open_read_only(ledger).await?.last_confirmed, EntryId(4), "what readers know")?;
+    equal(ledgers.open_read_only(ledger).await?.last_confirmed, EntryId(4), "the LAC that a reader sees")?;
     expect(&ledgers, ledger, 0..5).await?;
     writer.close().await?;
     Ok(ledgers.delete(ledger).await?)
@@ -72,7 +72,7 @@ pub(super) async fn lists_of_entries(cluster: &Cluster) -> Outcome {
         };
         let expected: Vec<EntryId> =
             (0..30).map(EntryId).filter(|entry| quorums.write_set(*entry).any(|member| member == position)).collect();
-        equal(held.iter().collect(), expected, &format!("what {id} holds"))?;
+        equal(held.iter().collect(), expected, &format!("the entries on {id}"))?;
     }
     Ok(ledgers.delete(ledger).await?)
 }

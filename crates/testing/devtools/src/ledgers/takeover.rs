@@ -1,4 +1,4 @@
-//! A writer that goes on until it is told to stop, and whoever takes its ledger from it.
+//! A writer that runs until it is told to stop, and a client that recovers its ledger.
 
 use std::io::stdin;
 use std::thread;
@@ -12,17 +12,18 @@ use super::cluster::Cluster;
 use super::entries::{entry, expect};
 use super::outcome::Outcome;
 
-/// Entries that are sent at once.
+/// The number of entries sent in one round.
 const TOGETHER: usize = 10;
-/// From one such round to the next, if all are confirmed by then.
+/// The interval between rounds, provided that the previous round is confirmed by then.
 const EVERY: Duration = Duration::from_millis(10);
 
-/// Prints `ledger ID`, then `confirmed ENTRY MS`: the last one that is confirmed, and the time since it was sent.
+/// Writes a ledger. Prints `ledger ID`, and then `confirmed ENTRY MS` with the last confirmed entry and the time since
+/// it was sent.
 pub(super) async fn write(cluster: &Cluster) -> Outcome {
     let ledgers = cluster.client().await?.ledgers((3, 3, 2));
     let mut writer = ledgers.write(Vec::new()).await?;
     println!("ledger {}", writer.ledger());
-    // Its thread ends with the process: nobody may have said anything when the writer is out.
+    // The thread is never joined, because the writer may be fenced before any input arrives.
     let told = thread::spawn(|| stdin().read_line(&mut String::new()));
     let mut due = Instant::now();
     while !told.is_finished() && write_round(&mut writer, due).await.is_ok() {
@@ -32,7 +33,7 @@ pub(super) async fn write(cluster: &Cluster) -> Outcome {
     Ok(())
 }
 
-/// On return nothing is pending: all is confirmed, or the writer has ended.
+/// Writes one round. On return no add is pending: all are confirmed or the writer has failed.
 async fn write_round(writer: &mut OpenLedger<'_>, due: Instant) -> Result<(), NotOpen> {
     sleep_until(due).await;
     let (mut confirmed, sent) = (writer.last_confirmed(), Instant::now());

@@ -1,4 +1,4 @@
-//! What was written is read.
+//! Test cases that write ledgers and read them back.
 
 use bookkeeper_proto::{DigestType, EntryId, LedgerId, LedgerState};
 use bytes::Bytes;
@@ -21,7 +21,7 @@ pub(super) async fn write_and_read(cluster: &Cluster) -> Outcome {
     let found = reading.open_recover(ledger).await?;
     let length = (0..300).map(|id| entry(id).len() as u64).sum();
     equal(found.metadata.state, LedgerState::Closed { last_entry: EntryId(299), length }, "the end")?;
-    equal(found.metadata.custom, custom, "what the owner says")?;
+    equal(found.metadata.custom, custom, "the custom metadata")?;
     expect(&reading, ledger, 0..300).await?;
 
     reading.delete(ledger).await?;
@@ -39,7 +39,7 @@ pub(super) async fn digests(cluster: &Cluster) -> Outcome {
             let ledger = writer.ledger();
             append(&mut writer, 0..20).await?;
             writer.close().await?;
-            // A client that makes ledgers with another digest finds out which one it is.
+            // A client configured with another digest type detects the ledger's type.
             let config = LedgersConfig { password: password.into(), ..LedgersConfig::default() };
             expect(&client.ledgers_with((3, 2, 2), config), ledger, 0..20).await?;
             let is_wrong = |error: &LedgerError| matches!(error, LedgerError::WrongPassword { .. });
@@ -54,7 +54,7 @@ pub(super) async fn digests(cluster: &Cluster) -> Outcome {
 pub(super) async fn own_ids(cluster: &Cluster) -> Outcome {
     let client = cluster.client().await?;
     let ledgers = client.ledgers((3, 2, 2));
-    // Above all that are drawn, and another one each time.
+    // The id is above all allocated ids and differs on every run.
     let ledger = LedgerId((1 << 40) + ledgers.draw_id().await?.0);
     let mut writer = ledgers.write_as(ledger, Vec::new()).await?;
     append(&mut writer, 0..20).await?;
@@ -71,7 +71,7 @@ pub(super) async fn sizes(cluster: &Cluster) -> Outcome {
     let ledgers = client.ledgers((3, 3, 2));
     let mut writer = ledgers.write(Vec::new()).await?;
     let ledger = writer.ledger();
-    // The largest leaves room in a frame of 5 MiB for what stands around an entry.
+    // The largest size leaves space in a 5 MiB frame for the headers around an entry.
     let sizes = [0, 1, 15, 16, 17, 4095, 4096, 4097, 1 << 16, 1 << 20, (5 << 20) - 200];
     for size in sizes {
         writer.add(incompressible(size))?;
@@ -98,9 +98,9 @@ pub(super) async fn batch_reads(cluster: &Cluster) -> Outcome {
         [(0, 1 << 20, 100..=100), (40, 2000, 1..=10), (95, 1 << 20, 5..=5), (0, 0, 1..=1)]
     {
         let found = ledgers.read(ledger, EntryId(first), EntryId(99), max_bytes).await?;
-        holds(expected.contains(&found.len()), &format!("{} entries of {expected:?} came at once", found.len()))?;
+        holds(expected.contains(&found.len()), &format!("one read returned {} entries, expected {expected:?}", found.len()))?;
         for (id, found) in (first..).zip(found) {
-            equal((found.header.entry, found.payload()), (EntryId(id), entry(id)), "an entry of several")?;
+            equal((found.header.entry, found.payload()), (EntryId(id), entry(id)), "an entry of a batch read")?;
         }
     }
     Ok(ledgers.delete(ledger).await?)

@@ -1,4 +1,4 @@
-//! A Debian package: an `ar` archive with the format's version, what the package tool needs, and the files.
+//! Builds a Debian package: an `ar` archive with the format version, the control files and the installed files.
 
 use std::fs;
 use std::path::Path;
@@ -52,7 +52,7 @@ pub(super) fn package(binary: &[u8], pages: &[Page]) -> Result<Vec<u8>, Failed> 
     Ok(package)
 }
 
-/// Members begin at even offsets.
+/// Appends a member to an `ar` archive, with padding so that the next member starts at an even offset.
 fn add(archive: &mut Vec<u8>, name: &str, content: &[u8]) {
     let header = format!("{name:<16}{:<12}{:<6}{:<6}{:<8}{:<10}`\n", 0, 0, 0, 100_644, content.len());
     archive.extend_from_slice(header.as_bytes());

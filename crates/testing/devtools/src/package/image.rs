@@ -1,4 +1,4 @@
-//! A container image with one layer, in the layout of the Open Container Initiative, with the index that `docker load` wants beside it.
+//! Builds a single-layer container image in the OCI image layout, plus the manifest that `docker load` needs.
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 use super::{Files, OTHER_NAMES, VERSION, architecture};
 use crate::run::{Failed, failed};
 
-/// Who the server is in the container; no name needs to be known.
+/// The numeric user and group id under which the server runs in the container.
 const USER: u64 = 10_000;
 
 pub(super) fn image(binary: &[u8]) -> Result<Vec<u8>, Failed> {
@@ -29,7 +29,8 @@ pub(super) fn image(binary: &[u8]) -> Result<Vec<u8>, Failed> {
             "User": format!("{USER}:{USER}"),
             "Entrypoint": ["/bin/hulse"],
             "Cmd": ["standalone", "--data-dir", "/data/standalone"],
-            // What runs in a container is reached through ports that somebody has published on purpose.
+            // Bind to all interfaces, because a container is reachable only through ports that were published on
+            // purpose.
             "Env": ["PATH=/bin", "PULSAR_PREFIX_bindAddress=0.0.0.0", "PULSAR_PREFIX_advertisedAddress=localhost"],
             "ExposedPorts": { "6650/tcp": {}, "8080/tcp": {} },
             "Volumes": { "/data": {} },

@@ -1,11 +1,11 @@
-//! Manual pages, made of what the binary says to `--help`: one for each command, with all that is below it.
+//! Generates man pages from the binary's `--help` output: one page per command, including its subcommands.
 
 use std::path::Path;
 
 use super::VERSION;
 use crate::run::{Failed, output};
 
-/// The name of a file, and its text.
+/// The file name and the text of a man page.
 pub(super) type Page = (String, String);
 
 pub(super) fn pages(binary: &Path) -> Result<Vec<Page>, Failed> {
@@ -19,7 +19,7 @@ pub(super) fn pages(binary: &Path) -> Result<Vec<Page>, Failed> {
     for (command, about) in listed(&all) {
         let own = help(&[command])?;
         let mut text = head(&format!("hulse-{command}"), about) + &section("DESCRIPTION", &own);
-        // The shell lists its commands with all that there is to say.
+        // The help of `hulse shell` already describes its commands, so they get no sections of their own.
         for (inner, _) in listed(&own).filter(|_| command != "shell") {
             text += &section(&inner.to_uppercase(), &help(&[command, inner])?);
         }
@@ -31,7 +31,7 @@ pub(super) fn pages(binary: &Path) -> Result<Vec<Page>, Failed> {
     Ok(pages)
 }
 
-/// The commands or groups that a help lists, each with what it says about it.
+/// Parses the commands or groups listed in a help text, each with its description.
 fn listed(help: &str) -> impl Iterator<Item = (&str, &str)> {
     let rows = help.lines().skip_while(|line| !["Commands:", "Groups:"].contains(line)).skip(1);
     let rows = rows.map_while(|line| line.strip_prefix("  ")).filter_map(|row| row.split_once(' '));
@@ -42,7 +42,7 @@ fn head(name: &str, about: &str) -> String {
     format!(".TH {} 1 \"\" \"hulse {VERSION}\"\n.SH NAME\n{name} \\- {}\n", name.to_uppercase(), escaped(about))
 }
 
-/// Lines stay as they are; none is taken for a request of roff.
+/// Formats a section whose lines are kept verbatim and are never interpreted as roff requests.
 fn section(title: &str, text: &str) -> String {
     let lines: String = text.lines().map(|line| format!("\\&{}\n", escaped(line))).collect();
     format!(".SH {title}\n.nf\n{lines}.fi\n")

@@ -1,4 +1,4 @@
-//! What a schedule is about, and where its randomness comes from.
+//! Derives the configuration of a test topic and its random streams from a seed.
 
 use std::fmt;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// As on the command line.
+    /// Returns the name as it is written on the command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Exclusive => "exclusive",
@@ -31,21 +31,22 @@ impl Kind {
     }
 }
 
-/// One topic with its subscription.
+/// The configuration of one topic and its subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Case {
     pub(crate) seed: u64,
     pub(crate) kind: Kind,
     pub(crate) batched: bool,
     pub(crate) partitions: u32,
-    /// 0: messages have none.
+    /// The number of distinct message keys, or 0 for messages without keys.
     pub(crate) keys: u32,
-    /// The server remembers which messages of a batch are acknowledged.
+    /// Whether batch index acknowledgement is enabled, so that the server tracks individual messages of a batch.
     pub(crate) batch_index: bool,
 }
 
 impl Case {
-    /// Eight seeds in a row have every combination of batches, partitions and keys for each kind.
+    /// Derives a case from a seed. Eight consecutive seeds cover every combination of batching, partitions and keys for
+    /// each kind.
     pub(crate) fn new(seed: u64, kind: Kind) -> Self {
         let combination = seed.wrapping_add(3 * kind as u64);
         Case {
@@ -58,7 +59,8 @@ impl Case {
         }
     }
 
-    /// The same for all cases of a seed: it is a setting of the server.
+    /// Returns whether batch index acknowledgement is enabled. It is a server setting, so it is the same for all cases
+    /// of a seed.
     pub(crate) fn has_batch_index(seed: u64) -> bool {
         seed.count_ones().is_multiple_of(2)
     }
@@ -84,12 +86,12 @@ impl Case {
         if self.kind == Kind::Exclusive { 1 } else { 4 }
     }
 
-    /// Short name of its topic.
+    /// Returns the short name of the case's topic.
     pub(crate) fn topic(&self) -> String {
         format!("{}-{}", self.kind.name(), self.seed)
     }
 
-    /// A stream of its own for each who decides, so that none moves the others.
+    /// Returns a separate random stream for actor `who`, so that one actor's draws do not affect another's.
     pub(crate) fn stream(&self, who: u32) -> SmallRng {
         stream(self.seed, 1 + self.kind as u32, who)
     }
@@ -100,7 +102,7 @@ pub(crate) fn stream(seed: u64, what: u32, who: u32) -> SmallRng {
     SmallRng::seed_from_u64(seed ^ place)
 }
 
-/// How long messages of the schedules' batches wait for each other.
+/// The batching delay of the producers.
 pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 impl fmt::Display for Case {

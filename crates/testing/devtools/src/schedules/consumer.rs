@@ -1,4 +1,5 @@
-//! What consumers do: take, acknowledge in every way there is, refuse, hold, stall, and leave.
+//! The randomized behaviour of consumers: receive, acknowledge in every supported way, negatively acknowledge, hold
+//! messages, stall and leave.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -14,33 +15,33 @@ use super::case::Kind;
 use super::model::{Number, Place};
 use super::topic::{SHARED, Subscription, Topic};
 
-/// One consumer in a task of its own.
+/// A handle to one consumer that runs in its own task.
 pub(crate) struct Member {
     leave: Arc<AtomicU8>,
     task: JoinHandle<()>,
 }
 
-/// How a consumer goes.
+/// The way in which a consumer leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Leaving {
-    /// What it owes is sent, and the server told.
+    /// The consumer sends its pending acknowledgements and closes cleanly.
     Closing = 1,
-    /// Its connection goes.
+    /// The consumer's connection is dropped.
     Vanishing = 2,
 }
 
 impl Member {
-    /// `own`: on a connection of its own, by which alone it can vanish.
+    /// Starts a consumer. `own` is a dedicated client; only a consumer that has one can leave by disconnecting.
     pub(crate) fn join(topic: Arc<Topic>, subscription: Subscription, id: u32, own: Option<Client>) -> Self {
         let leave = Arc::new(AtomicU8::new(0));
         let task = tokio::spawn(live(topic, subscription, id, own, leave.clone()));
         Member { leave, task }
     }
 
-    /// Returns when it has gone.
+    /// Makes the consumer leave and waits until it has.
     pub(crate) async fn leave(self, how: Leaving) {
         self.leave.store(how as u8, Ordering::Relaxed);
-        // A panic has been printed.
+        // If the task panicked, the panic has already been printed.
         let _ = self.task.await;
     }
 }
@@ -80,7 +81,7 @@ async fn live(topic: Arc<Topic>, subscription: Subscription, id: u32, own: Optio
     }
 }
 
-/// `None`: it is to leave.
+/// Subscribes, retrying on errors. Returns `None` if the consumer must leave first or the test has failed.
 async fn subscribe(
     topic: &Topic,
     subscription: Subscription,
@@ -102,7 +103,7 @@ async fn subscribe(
     };
     let name = [format!("persistent://public/default/{}", topic.case.topic())];
     let mut refused = None;
-    // While the server is away, or still sees an exclusive consumer that has just gone.
+    // Retry while the server is down or still sees an exclusive consumer that has just left.
     for _ in 0..3000 {
         if leave.load(Ordering::Relaxed) != 0 || topic.check().is_err() {
             return None;
@@ -155,7 +156,7 @@ impl Life {
             return self.acknowledge_through(false).await;
         }
         if self.topic.is_calm() {
-            // Each receipt waits for the disk.
+            // Confirm only some acknowledgements, because each receipt waits for the disk.
             let with_receipt = self.random.random_range(0..10) == 0;
             return self.acknowledge(self.held.len() - 1, with_receipt).await;
         }
@@ -167,7 +168,7 @@ impl Life {
             750..850 if ordered => self.acknowledge_through(true).await,
             850..880 => self.refuse(),
             880..884 => self.give_everything_back().await,
-            // With a queue that fills up meanwhile.
+            // Stall, so that the receiver queue fills up.
             884..890 => sleep(Duration::from_millis(self.random.random_range(50..500))).await,
             _ => {}
         }
@@ -177,7 +178,7 @@ impl Life {
         matches!(self.topic.case.kind, Kind::Exclusive | Kind::Failover)
     }
 
-    /// Some of what was left for later; in the end all of it.
+    /// Acknowledges some of the held messages, or all of them in the final phase.
     async fn settle_held(&mut self) {
         while !self.held.is_empty() && (self.topic.is_calm() || self.random.random_range(0..4) == 0) {
             let which = self.random.random_range(0..self.held.len());
@@ -192,7 +193,7 @@ impl Life {
         if !with_receipt {
             return self.told(self.consumer.acknowledge(id));
         }
-        // An error means that nothing is known, and the message may come again.
+        // After an error the outcome is unknown, and the message may be redelivered.
         if let Ok(Acknowledged::Stored) = self.consumer.acknowledge_confirmed(id).await {
             self.topic.with(self.subscription, |model| match self.topic.case.batch_index {
                 true => model.confirmed(self.id, place),
@@ -201,7 +202,7 @@ impl Life {
         }
     }
 
-    /// Up to the last message that was taken.
+    /// Acknowledges cumulatively up to the last received message.
     async fn acknowledge_through(&mut self, with_receipt: bool) {
         let Some((id, place)) = self.held.pop() else { return };
         self.held.retain(|(_, at)| at.partition != place.partition || *at > place);
@@ -234,7 +235,7 @@ impl Life {
         let _turn = topic.turns.lock().await;
         let began = self.topic.with(self.subscription, |model| {
             let began = model.now();
-            model.doubts(Some(self.id), "gives everything back");
+            model.doubts(Some(self.id), "requests redelivery of everything");
             began
         });
         self.held.clear();

@@ -1,4 +1,4 @@
-//! What happened, for whoever has to find out why a promise was broken.
+//! The event log of a subscription, printed to help diagnose a violated guarantee.
 
 use std::fmt;
 
@@ -22,13 +22,14 @@ pub(crate) enum Event {
 
 #[derive(Default)]
 pub(crate) struct History {
-    /// Milliseconds since the schedule began; whoever reports events keeps it.
+    /// The current time in milliseconds since the start of the schedule. The caller updates it before it reports an
+    /// event.
     pub(crate) now_ms: u64,
     events: Vec<(u64, Event)>,
     deliveries: usize,
 }
 
-/// Lines that are shown of a longer history: the last ones.
+/// The number of most recent lines that are shown of a long history.
 const SHOWN: usize = 80;
 
 impl History {
@@ -45,7 +46,7 @@ impl History {
         self.events.iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
-    /// What happened to these messages, and to consumers and server since the first of them was sent.
+    /// Formats the events of the given messages, and all consumer and server events since the first of them was sent.
     pub(crate) fn of(&self, messages: &[Number]) -> String {
         let is_about = |event: &Event| event.number().is_none_or(|number| messages.contains(&number));
         let first = self.events.iter().position(|(_, event)| event.number().is_some() && is_about(event));
@@ -87,7 +88,7 @@ impl fmt::Display for Event {
             Event::Stored { number, place } => write!(f, "message {number} has a receipt: {place}"),
             Event::Joins { consumer, connection } => write!(f, "consumer {consumer} joins on connection {connection}"),
             Event::Leaves { consumer } => write!(f, "consumer {consumer} leaves"),
-            Event::Rewinds { consumer } => write!(f, "consumer {consumer} gives everything back"),
+            Event::Rewinds { consumer } => write!(f, "consumer {consumer} requests redelivery of everything"),
             Event::Doubts { consumer: None, why } => write!(f, "{why}"),
             Event::Doubts { consumer: Some(consumer), why } => write!(f, "consumer {consumer} {why}"),
             Event::Settled { consumer: None } => write!(f, "everything sent before that has arrived"),
@@ -96,13 +97,13 @@ impl fmt::Display for Event {
             }
             Event::Ended => write!(f, "the server has ended"),
             Event::Delivered { consumer, number, place } => {
-                write!(f, "consumer {consumer} is given message {number} ({place})")
+                write!(f, "consumer {consumer} receives message {number} ({place})")
             }
             Event::Acknowledged { consumer, number } => write!(f, "consumer {consumer} acknowledges message {number}"),
             Event::Confirmed { consumer, number } => {
-                write!(f, "consumer {consumer} has the receipt of that for message {number}")
+                write!(f, "consumer {consumer} has the receipt for its acknowledgement of message {number}")
             }
-            Event::Refused { consumer, number } => write!(f, "consumer {consumer} refuses message {number}"),
+            Event::Refused { consumer, number } => write!(f, "consumer {consumer} negatively acknowledges message {number}"),
         }
     }
 }

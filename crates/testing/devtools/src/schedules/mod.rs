@@ -1,8 +1,12 @@
-//! Random schedules on the real server: consumers come, go, stall, acknowledge and refuse; topics move; the server is killed.
+//! Randomized tests against a real server. Consumers join, leave, stall, acknowledge and negatively acknowledge, while
+//! topics are unloaded and the server is killed.
 //!
-//! Read first: [`model`], the promises and how they are checked. [`case`] says what a seed stands for, [`topic`] is one topic under test
-//! with what is sent to it, [`consumer`] what its consumers do, [`round`] all topics of a seed on one server.
-//! A seed fixes what everybody intends. When it happens depends on the machine: a failure may need several tries.
+//! Read first: [`model`], which defines the delivery guarantees and checks them. [`case`] derives the configuration
+//! from a seed, [`topic`] is one topic under test with its producers, [`consumer`] implements the consumers' behaviour,
+//! and [`round`] runs all topics of a seed on one server.
+//!
+//! A seed fixes every actor's decisions, but their timing depends on the machine, so reproducing a failure may take
+//! several tries. `model_tests.rs` checks that the model detects injected bugs.
 
 mod case;
 mod consumer;
@@ -25,16 +29,16 @@ use crate::run::{self, Failed, block_on};
 
 #[derive(Parser)]
 pub(crate) struct Args {
-    /// How long; a schedule that has begun is finished
+    /// Duration in minutes; a schedule that has started is run to its end
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// The first schedule's seed; each following one has the next. None: by the clock
+    /// Seed of the first schedule, incremented for each following one [default: from the clock]
     #[arg(long)]
     seed: Option<u64>,
-    /// The server's binary. None: built for release
+    /// Server binary [default: a release build]
     #[arg(long, value_name = "PATH")]
     hulse: Option<String>,
-    /// Types of subscriptions. None: all
+    /// Subscription types to test [default: all]
     #[arg(long, value_enum, num_args = 1..)]
     kind: Vec<Kind>,
 }
@@ -55,7 +59,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
         for seed in first.. {
             let mut play = pin!(round::play(&mut server, seed, kinds));
             let played = loop {
-                // A tick that comes too late is not missed by anybody.
+                // A dropped or late progress tick is harmless.
                 tokio::select! {
                     played = &mut play => break played,
                     _ = progress.tick() => println!("{:5.0} s: seed {seed}, {figures}", (now() - began).as_secs_f64()),
@@ -64,7 +68,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
             figures += played.map_err(|Failed(why)| {
                 let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
                 let again = format!("cargo xtask schedules --minutes 1 --seed {seed} --kind {}", kinds.join(" "));
-                Failed(format!("{why}\nseed {seed}; once more: {again}\nkept: {}", folder.display()))
+                Failed(format!("{why}\nseed {seed}; to reproduce: {again}\ndata kept in: {}", folder.display()))
             })?;
             if now() >= until {
                 break;

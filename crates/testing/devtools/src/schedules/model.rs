@@ -1,45 +1,47 @@
-//! What a subscription has promised so far, and whether what a consumer is given keeps it. No I/O.
+//! A model of one subscription that checks each delivery against the subscription's guarantees. This module does no
+//! I/O.
 //!
-//! Consumers hear of things later than they happen. So every rule is applied only to messages that surely left the server after
-//! what they contradict; [`Consumer`] says how that is known.
+//! Consumers observe events with a delay. A rule is therefore applied only to messages that certainly left the server
+//! after the event that they would contradict; [`Consumer`] explains how that is determined.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::history::{Event, History};
 
-/// Index among the messages sent to a topic.
+/// The index of a message among all messages sent to a topic.
 pub(crate) type Number = usize;
 
-/// Where one copy of a message lies. A producer that got no receipt sends again, so there may be several.
+/// The position of one copy of a message. A producer that gets no receipt resends, so a message may have several
+/// copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     pub(crate) partition: u32,
     pub(crate) ledger: i64,
     pub(crate) entry: i64,
-    /// 0 where the entry is not a batch.
+    /// The batch index, or 0 if the entry is not a batch.
     pub(crate) index: i32,
 }
 
-/// Among which messages order is kept.
+/// The scope within which a subscription guarantees order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Order {
     Partitions,
-    /// A message that a consumer refuses comes again behind later ones of its key that the consumer had already; so it is in the
-    /// original.
+    /// Order per key. As in Pulsar, a negatively acknowledged message is redelivered after later messages of its key
+    /// that the consumer has already received.
     Keys,
-    /// Shared subscriptions, and messages without a key on key_shared ones.
+    /// No order. This applies to shared subscriptions, and to messages without a key on key_shared ones.
     Nothing,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rules {
     pub(crate) order: Order,
-    /// A message is unacknowledged at one consumer only. Not so with failover: who was active before keeps what it has got, and the
-    /// next one gets the same.
+    /// Whether an unacknowledged message is held by at most one consumer. This is false for failover, where the
+    /// previously active consumer keeps its messages and the next one receives them too.
     pub(crate) one_holder: bool,
 }
 
-/// A broken promise.
+/// A violated guarantee and the messages involved.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Broken {
     pub(crate) what: String,
@@ -48,23 +50,24 @@ pub(crate) struct Broken {
 
 pub(crate) struct Model {
     rules: Rules,
-    /// Counts events: what was before what.
+    /// A logical clock that orders the events.
     tick: u64,
     messages: Vec<Message>,
-    /// By what is kept in order: messages that are not done with.
+    /// The unacknowledged messages of each ordering scope (partition or key).
     open: HashMap<String, BTreeSet<Number>>,
     copies: BTreeMap<Place, Copy>,
-    /// Copies whose acknowledgement has no receipt.
+    /// The copies that have no confirmed acknowledgement.
     unconfirmed: BTreeSet<Place>,
     consumers: HashMap<u32, Consumer>,
     restarted_at: u64,
-    /// Between [`Self::doubts`] about all consumers and its end.
+    /// Whether the server is taking back the messages of all consumers, from [`Self::begin_takeback`] until that has
+    /// finished.
     is_moving: bool,
     pub(crate) history: History,
 }
 
 struct Message {
-    /// What it is in order with.
+    /// The ordering scope (partition or key) of the message, if it has one.
     chain: Option<String>,
     stored_at: Option<Place>,
     copies: Vec<Place>,
@@ -73,7 +76,8 @@ struct Message {
 struct Copy {
     number: Number,
     holders: Vec<Holder>,
-    /// Some consumer has acknowledged it. The server may not have heard of it: then it may come again, or not.
+    /// Whether a consumer has acknowledged the copy. The server may not have received that, so the copy may still be
+    /// redelivered.
     acknowledged: bool,
     confirmed: Option<Confirmed>,
 }
@@ -82,7 +86,7 @@ struct Copy {
 struct Holder {
     consumer: u32,
     since: u64,
-    /// The server may have it back.
+    /// Whether the server may have taken the copy back from this consumer.
     returning: bool,
 }
 
@@ -92,21 +96,26 @@ struct Confirmed {
     connection: u32,
 }
 
-/// A message that is handed out has arrived after the queue was last seen empty. It was sent after an event if it has arrived after a
-/// later one on the same connection, or if the consumer subscribed, or the server started, after the event.
+/// The model's knowledge of one consumer.
+///
+/// A delivered message is known to have arrived after the consumer's queue was last seen empty. It was sent after an
+/// event if it arrived after a later event on the same connection, or if the consumer subscribed or the server started
+/// after that event.
 struct Consumer {
     connection: u32,
     joined_at: u64,
     empty_at: u64,
-    /// What it has refused: the server may have the whole batch back, and the consumer goes on being handed the rest of it.
+    /// The messages that the consumer has negatively acknowledged. The server may have taken back the whole batch while
+    /// the consumer still receives the rest of it.
     refused: BTreeSet<Place>,
-    /// Entries that it has refused when the server may have had them back already. That can hit a later copy in its queue.
+    /// The entries that the consumer negatively acknowledged when the server may already have taken them back. That can
+    /// affect a later copy in the consumer's queue.
     refused_again: BTreeSet<Place>,
-    /// What arrives before this may have been sent by a server that no longer counts it as sent.
+    /// A message that arrives before this tick may be one that the server has since taken back.
     doubtful_until: u64,
 }
 
-/// [`Consumer::doubtful_until`] while the end is not known.
+/// The value of [`Consumer::uncertain_until`] while the end of the uncertainty is not known.
 const OPEN: u64 = u64::MAX;
 
 impl Model {
@@ -131,7 +140,7 @@ impl Model {
         self.tick
     }
 
-    /// The producer of a partition is given the next message. Returns its number.
+    /// Records that the next message was given to a partition's producer, and returns its number.
     pub(crate) fn sent(&mut self, partition: u32, key: Option<&str>) -> Number {
         let number = self.messages.len();
         let chain = match (self.rules.order, key) {
@@ -147,13 +156,13 @@ impl Model {
         number
     }
 
-    /// The publish has a receipt.
+    /// Records the receipt of a published message.
     pub(crate) fn stored(&mut self, number: Number, place: Place) {
         self.messages[number].stored_at = Some(place);
         self.note(Event::Stored { number, place });
     }
 
-    /// Call it before the consumer subscribes.
+    /// Records a new consumer. Call it before the consumer subscribes.
     pub(crate) fn joins(&mut self, consumer: u32, connection: u32) {
         let joined_at = self.note(Event::Joins { consumer, connection });
         let doubtful_until = if self.is_moving { OPEN } else { 0 };
@@ -164,15 +173,15 @@ impl Model {
         );
     }
 
-    /// Call it before the server can know. What it has is free for others.
+    /// Records that a consumer leaves, which frees its messages for others. Call it before the server can know.
     pub(crate) fn leaves(&mut self, consumer: u32) {
         self.note(Event::Leaves { consumer });
         self.consumers.remove(&consumer);
         self.has_nothing(consumer);
     }
 
-    /// The consumer has given everything back on a subscription that keeps partitions in order: whatever it is handed next comes from
-    /// the beginning again, because clients throw away what was still on its way.
+    /// Records that a consumer requested redelivery of everything on a subscription with per-partition order. Its next
+    /// delivery starts from the first unacknowledged message, because clients discard the messages that were in flight.
     pub(crate) fn rewinds(&mut self, consumer: u32) {
         self.note(Event::Rewinds { consumer });
         self.has_nothing(consumer);
@@ -184,7 +193,7 @@ impl Model {
         }
     }
 
-    /// Everything that had arrived has been handed out.
+    /// Records that the consumer has taken every message that had arrived.
     pub(crate) fn queue_is_empty(&mut self, consumer: u32) {
         self.tick += 1;
         if let Some(consumer) = self.consumers.get_mut(&consumer) {
@@ -192,8 +201,9 @@ impl Model {
         }
     }
 
-    /// From now on the server takes messages back without a word from the consumer: one that asks for all of its own, or all
-    /// consumers, whose topic moves or whose server ends.
+    /// Records that the server starts taking back unacknowledged messages without individual requests. This affects one
+    /// consumer when it requests redelivery of everything, or all consumers (`None`) when the topic is unloaded or the
+    /// server stops.
     pub(crate) fn doubts(&mut self, consumer: Option<u32>, why: &'static str) {
         self.note(Event::Doubts { consumer, why });
         self.is_moving |= consumer.is_none();
@@ -205,14 +215,16 @@ impl Model {
         }
     }
 
-    /// What was sent before has arrived. `began`: [`Self::now`] before [`Self::doubts`].
+    /// Records that all messages sent before the takeback have arrived. `began` is the value of [`Self::now`] before
+    /// [`Self::begin_takeback`] was called.
     pub(crate) fn settled(&mut self, consumer: Option<u32>, began: u64) {
         let now = self.note(Event::Settled { consumer });
         self.is_moving &= consumer.is_some();
         for (_, one) in self.consumers.iter_mut().filter(|(id, _)| consumer.is_none_or(|only| only == **id)) {
             one.doubtful_until = now;
         }
-        // What has come since may be there anew, or from before.
+        // A message that arrived since `began` may be a redelivery or may have been sent earlier, so its holder is
+        // kept.
         for copy in self.copies.values_mut() {
             copy.holders.retain(|holder| {
                 !holder.returning || holder.since > began || consumer.is_some_and(|only| only != holder.consumer)
@@ -220,7 +232,7 @@ impl Model {
         }
     }
 
-    /// The server has ended, and everything that it had sent has arrived.
+    /// Records that the server has exited and that everything it sent has arrived.
     pub(crate) fn ended(&mut self) {
         self.restarted_at = self.note(Event::Ended);
         self.is_moving = false;
@@ -232,10 +244,10 @@ impl Model {
         self.tick
     }
 
-    /// A consumer was handed a message.
+    /// Records and checks the delivery of a message to a consumer.
     ///
     /// # Errors
-    /// It should not have been.
+    /// A [`Violation`] if the delivery violates a guarantee.
     pub(crate) fn delivered(&mut self, consumer: u32, number: Number, place: Place) -> Result<(), Broken> {
         let now = self.note(Event::Delivered { consumer, number, place });
         let broken = |what: String, messages: &[Number]| Err(Broken { what, messages: messages.to_vec() });
@@ -255,9 +267,11 @@ impl Model {
             return broken(format!("message {number} came again after the receipt of its acknowledgement"), &[number]);
         }
         let batch = Place { index: 0, ..place };
-        // What comes behind a message that it has refused in the same batch is handed out all the same, whoever has the batch now.
+        // The messages after a negatively acknowledged one in the same batch are still delivered, even if another
+        // consumer now has the batch.
         let is_left_over = one.refused.range(batch..place).next().is_some() || one.refused_again.contains(&batch);
-        // Whoever had it before may have got his acknowledgement through since it was sent: then its key is free for others.
+        // An earlier holder's acknowledgement may have reached the server after this copy was sent, which frees its key
+        // for other consumers.
         let may_be_over = self.rules.one_holder && known.is_some_and(|copy| copy.acknowledged);
         let certain = one.empty_at > one.doubtful_until && !is_left_over && !may_be_over;
         if certain {
@@ -271,7 +285,7 @@ impl Model {
             self.unconfirmed.insert(place);
             Copy { number, holders: Vec::new(), acknowledged: false, confirmed: None }
         });
-        // What may have lain in a queue since before a move says nothing about who has the message now.
+        // A message that may have been queued since before an unload says nothing about which consumer holds it now.
         if self.rules.one_holder && certain {
             copy.holders.clear();
         }
@@ -323,14 +337,14 @@ impl Model {
         Ok(())
     }
 
-    /// A consumer has acknowledged a message.
+    /// Records that a consumer has acknowledged a message.
     pub(crate) fn acknowledged(&mut self, consumer: u32, place: Place) {
         self.mark(place);
         let number = self.copies.get(&place).map_or(Number::MAX, |copy| copy.number);
         self.note(Event::Acknowledged { consumer, number });
     }
 
-    /// A consumer has acknowledged everything in the partition up to a message.
+    /// Records that a consumer has acknowledged everything in the partition up to and including a message.
     pub(crate) fn acknowledged_through(&mut self, consumer: u32, place: Place) {
         for at in self.through(place) {
             if !self.copies[&at].acknowledged {
@@ -357,7 +371,7 @@ impl Model {
         }
     }
 
-    /// The acknowledgement of a message has a receipt.
+    /// Records the receipt for the acknowledgement of a message.
     pub(crate) fn confirmed(&mut self, consumer: u32, place: Place) {
         let Some(copy) = self.copies.get(&place) else { return };
         let number = copy.number;
@@ -371,7 +385,7 @@ impl Model {
         self.unconfirmed.remove(&place);
     }
 
-    /// The acknowledgement of all messages of an entry has a receipt.
+    /// Records the receipt for the acknowledgement of all messages of an entry.
     pub(crate) fn confirmed_entry(&mut self, consumer: u32, place: Place) {
         for at in self.through(Place { index: i32::MAX, ..place }) {
             if (at.ledger, at.entry) == (place.ledger, place.entry) {
@@ -380,14 +394,14 @@ impl Model {
         }
     }
 
-    /// The acknowledgement of everything in the partition up to a message has a receipt.
+    /// Records the receipt for a cumulative acknowledgement up to and including a message.
     pub(crate) fn confirmed_through(&mut self, consumer: u32, place: Place) {
         for at in self.through(place) {
             self.confirmed(consumer, at);
         }
     }
 
-    /// A consumer gives a message back, with its whole batch.
+    /// Records that a consumer has negatively acknowledged a message, and thereby its whole batch.
     pub(crate) fn refused(&mut self, consumer: u32, place: Place) {
         let number = self.copies.get(&place).map_or(Number::MAX, |copy| copy.number);
         self.note(Event::Refused { consumer, number });
@@ -405,7 +419,7 @@ impl Model {
         }
     }
 
-    /// Messages that were sent and not acknowledged yet, the first ones.
+    /// Returns the first few messages that were sent but are not yet acknowledged.
     pub(crate) fn unfinished(&self) -> Vec<Number> {
         let is_done = |message: &Message| {
             !message.copies.is_empty() && message.copies.iter().all(|place| self.copies[place].acknowledged)
@@ -414,10 +428,10 @@ impl Model {
         open.map(|(number, _)| number).take(5).collect()
     }
 
-    /// After everything: whatever another subscription of the topic was given must have come here, too, and what has a receipt.
+    /// The final check: this subscription must have received every message that has a receipt or that `other` received.
     ///
     /// # Errors
-    /// Something is lost.
+    /// A [`Violation`] if a message was lost.
     pub(crate) fn check_whole(&self, other: &Model) -> Result<(), Broken> {
         let lost = |number: Number, place: &Place| Broken {
             what: format!("message {number}, stored at {place}, never came"),
@@ -434,7 +448,7 @@ impl Model {
         }
     }
 
-    /// Messages sent, deliveries, acknowledgements with a receipt.
+    /// Returns the numbers of sent messages, deliveries and confirmed acknowledgements.
     pub(crate) fn figures(&self) -> [usize; 3] {
         let confirmed = self.copies.values().filter(|copy| copy.confirmed.is_some()).count();
         [self.messages.len(), self.history.deliveries(), confirmed]

@@ -1,22 +1,24 @@
+//! Table-driven tests that check that the model accepts valid histories and detects injected bugs.
+
 use super::{Model, Order, Place, Rules};
 
-/// What happens, in words of a letter and a number each:
+/// Applies a sequence of events to a model, written as space-separated words:
 ///
 /// | word | meaning |
 /// |---|---|
-/// | `sk` | the next message is sent, with key `k`; it is stored in the entry of its number |
-/// | `+A`, `+a` | consumer A joins; a capital letter on the shared connection, a small one on a connection of its own |
-/// | `-A` | it leaves |
-/// | `A3`, `A3@7` | it is given message 3; the copy in entry 7 |
-/// | `A?` | its queue is seen empty |
-/// | `A3!`, `A3=`, `A3~` | it acknowledges message 3, has the receipt, gives it back |
-/// | `A3<`, `A3<=` | the same for everything up to message 3 |
-/// | `A^` | it gives everything back where partitions are in order |
-/// | `A*`, `A.` | it gives everything back; that has arrived |
-/// | `*`, `.` | the topic moves; that has arrived |
-/// | `X` | the server is killed and started again |
+/// | `sk` | the next message is sent with key `k` and is stored in the entry with its number |
+/// | `+A`, `+a` | consumer A joins: upper case on the shared connection, lower case on its own connection |
+/// | `-A` | A leaves |
+/// | `A3`, `A3@7` | A receives message 3; A receives the copy of message 3 in entry 7 |
+/// | `A?` | A's queue is seen empty |
+/// | `A3!`, `A3=`, `A3~` | A acknowledges message 3; gets the receipt for that; negatively acknowledges it |
+/// | `A3<`, `A3<=` | A acknowledges cumulatively up to message 3; gets the receipt for that |
+/// | `A^` | A requests redelivery of everything on a subscription with per-partition order |
+/// | `A*`, `A.` | A requests redelivery of everything; the messages that were in flight have arrived |
+/// | `*`, `.` | the topic is unloaded; the messages that were in flight have arrived |
+/// | `X` | the server is killed and restarted |
 ///
-/// Returns what is wrong in the end, or what was wrong first.
+/// Returns the first violation, or else the result of the final check.
 fn played(rules: Rules, events: &str) -> String {
     let (mut model, mut audit) = (Model::new(rules), Model::new(rules));
     let mut doubt = 0;
@@ -87,7 +89,7 @@ fn at(entry: usize) -> Place {
     Place { partition: 0, ledger: 5, entry: entry as i64, index: 0 }
 }
 
-/// `expected`: a part of what is said.
+/// Checks that the result of `events` contains `expected`.
 fn check(rules: Rules, events: &str, expected: &str) {
     let said = played(rules, events);
     assert!(said.contains(expected), "{events}: expected `{expected}`, got `{said}`");
@@ -102,7 +104,7 @@ fn whatever_has_a_receipt_comes() {
     check(SHARED, "s s +A A? A0 A0! A1 A1!", "fine");
     check(SHARED, "s s +A A? A0 A0!", "message 1, stored at 5:1:0:0, never came");
     check(SHARED, "s s +A A? A0 A1 A1!", "open: [0]");
-    // Sent again because the receipt was lost: both copies come.
+    // A message is resent because its receipt was lost, so both copies are delivered.
     check(SHARED, "s +A A? A0 A0! A0@1 A0@1!", "fine");
     check(SHARED, "s s +A A? A0 A1@0", "two messages at 5:0:0:0");
     check(SHARED, "+A A7", "never sent");
@@ -116,9 +118,9 @@ fn what_is_acknowledged_with_a_receipt_does_not_come_again() {
     check(SHARED, "s +A A? A0 A0! A0= X A? A0", again);
     check(SHARED, "s +a a? a0 a0! a0= X +B B? B0", again);
     check(EXCLUSIVE, "s s +A A? A0 A1 A1< A1<= A? A0", again);
-    // Without a receipt it may.
+    // Without a receipt, the message may be redelivered.
     check(SHARED, "s +A A? A0 A0! X A? A0 A0!", "fine");
-    // It was here already when the receipt came, or on its way on another connection.
+    // The message was already buffered when the receipt arrived, or was in flight on another connection.
     check(SHARED, "s +A A? A0 A0! A0= A0", "fine");
     check(SHARED, "s +A +b A? b? A0 A0! A0= b? b0", "fine");
 }
@@ -127,7 +129,7 @@ fn what_is_acknowledged_with_a_receipt_does_not_come_again() {
 fn partitions_are_in_order() {
     check(EXCLUSIVE, "s s +A A? A0 A1 A1<", "fine");
     check(EXCLUSIVE, "s s +A A? A1", "message 1 of partition 0 before message 0");
-    // The next active consumer begins with what is not acknowledged.
+    // The next active consumer starts at the first unacknowledged message.
     check(EXCLUSIVE, "s s s +A +B A? B? A0 A0! A1 B1 B2 B2<", "fine");
     check(EXCLUSIVE, "s s s +A +B A? B? A0 A0! A1 B2", "message 2 of partition 0 before message 1");
     check(EXCLUSIVE, "s s s +A A? A0 A1 X A? A2", "message 2 of partition 0 before message 0");
@@ -135,7 +137,7 @@ fn partitions_are_in_order() {
     check(EXCLUSIVE, "s s s +A A? A0 A1 * . A? A2", "message 2 of partition 0 before message 0");
     check(EXCLUSIVE, "s s s +A A? A0 A1 A^ A0 A1 A2 A2<", "fine");
     check(EXCLUSIVE, "s s s +A A? A0 A1 A^ A2", "message 2 of partition 0 before message 0");
-    // A copy behind both; the first ones are done with.
+    // Duplicates of both messages arrive after the originals were acknowledged.
     check(EXCLUSIVE, "s s +A A? A0 A1 A1< A0@2 A1@3", "open: [0, 1]");
 }
 
@@ -148,7 +150,7 @@ fn keys_are_in_order_and_at_one_consumer() {
     check(KEY_SHARED, "sx sx +A +B A? B? A0 -A B0 B1 B0! B1!", "fine");
     check(KEY_SHARED, "sx sx +A +B A? B? A0 -A B1", "message 1 of key x before message 0");
     check(KEY_SHARED, "sx sx +A +B A? B? A0 A* A. B1", "message 1 of key x before message 0");
-    // Refused, it comes behind what the consumer has already.
+    // A negatively acknowledged message is redelivered after the messages that the consumer already has.
     check(KEY_SHARED, "sx sx +A A? A0 A1 A0~ A? A0 A0! A1!", "fine");
     check(KEY_SHARED, "sx sx +A +B A? B? A0 A1 A0~ B0", "of which another still has 1");
 }
@@ -201,7 +203,7 @@ fn the_rest_of_a_refused_batch_is_handed_out_although_somebody_else_has_it() {
         model.delivered(a, again as usize, entry(again)).map_err(|broken| broken.what)
     };
     assert_eq!(hand_out(2), Ok(()));
-    // These it has been handed before, so that the server has sent them again.
+    // The consumer has received these messages before, so the server must have redelivered them.
     for again in [0, 1] {
         assert_eq!(hand_out(again), Err(format!("consumer {a} was given message {again}, which {b} still has")));
     }

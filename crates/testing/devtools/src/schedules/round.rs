@@ -1,4 +1,4 @@
-//! All topics of one seed at the same time on one server, which is ended and started again meanwhile.
+//! Runs all topics of one seed concurrently on one server, which is repeatedly stopped or killed and restarted.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -18,13 +18,13 @@ use super::topic::{self, Subscription, Topic};
 use crate::bench::now;
 use crate::run::{Failed, failed};
 
-/// How long everybody does what he likes.
+/// The duration of the phase of random actions and restarts.
 const UNREST: Duration = Duration::from_secs(5);
 
-/// Nothing more comes after so long without anything: longer than any client or server waits before it tries again.
+/// How long without a delivery counts as a stall. It is longer than any retry delay of the client or the server.
 const SILENCE: Duration = Duration::from_secs(60);
 
-/// Counts for the line that is printed.
+/// The counters for the progress line.
 #[derive(Default)]
 pub(crate) struct Figures {
     schedules: usize,
@@ -35,15 +35,15 @@ pub(crate) struct Figures {
     stops: usize,
 }
 
-/// Plays a schedule to its end, with everything taken and acknowledged.
+/// Runs one schedule until all messages are received and acknowledged.
 ///
 /// # Errors
-/// A promise was broken, or the server did not do what it was told.
+/// An error if a guarantee was violated or the server failed an operation.
 pub(crate) async fn play(server: &mut Server, seed: u64, kinds: &[Kind]) -> Result<Figures, Failed> {
     server.end(End::Stop).await?;
     server.configure(vec![
         format!("acknowledgmentAtBatchIndexLevelEnabled={}", Case::has_batch_index(seed)),
-        // So that ledgers end, and are deleted, between the restarts.
+        // Small ledgers, so that some are closed and deleted between the restarts.
         "managedLedgerMaxEntriesPerLedger=200".to_owned(),
         "managedLedgerMinLedgerRolloverTimeMinutes=0".to_owned(),
     ]);
@@ -77,7 +77,7 @@ pub(crate) async fn play(server: &mut Server, seed: u64, kinds: &[Kind]) -> Resu
     topics.iter().try_for_each(|topic| topic.check())?;
     let ends = ends.into_iter().collect::<Result<Vec<Cast>, Failed>>()?;
 
-    // Whatever was promised holds for the next process, too.
+    // The guarantees must also hold after one more crash.
     restart(server, &topics, &turns, End::Kill).await?;
     for (topic, cast) in topics.iter().zip(ends) {
         finish(topic, cast).await?;
@@ -87,7 +87,7 @@ pub(crate) async fn play(server: &mut Server, seed: u64, kinds: &[Kind]) -> Resu
     client.close().await;
     match server.complaints()[..] {
         [] => Ok(figures),
-        ref lines => Err(Failed(format!("the server complains:\n{}", lines.join("\n")))),
+        ref lines => Err(Failed(format!("the server logged errors:\n{}", lines.join("\n")))),
     }
 }
 
@@ -110,17 +110,17 @@ async fn restart(server: &mut Server, topics: &[Arc<Topic>], turns: &Turns<()>, 
     server.start().await
 }
 
-/// Who acts on a topic.
+/// The producers and consumers of one topic.
 struct Cast {
     producers: Vec<Producer>,
     audit: Member,
     members: Vec<Member>,
-    /// How many consumers there have been.
+    /// The number of consumers created so far.
     joined: u32,
     address: String,
 }
 
-/// Both subscriptions are there before the first message.
+/// Starts the first consumers and then the producers, so that both subscriptions exist before the first message.
 async fn prepare(topic: &Arc<Topic>, client: &Client, address: String) -> Result<Cast, Failed> {
     let audit = Member::join(topic.clone(), Subscription::Audit, 1, None);
     let members = vec![Member::join(topic.clone(), Subscription::Tried, 2, None)];
@@ -131,7 +131,7 @@ async fn prepare(topic: &Arc<Topic>, client: &Client, address: String) -> Result
     Ok(Cast { producers: topic::producers(topic, client).await?, audit, members, joined: 2, address })
 }
 
-/// Returns when everybody is calm and everything is acknowledged.
+/// Runs the random actions on one topic. Returns once the final phase has started and all messages are acknowledged.
 async fn play_topic(topic: Arc<Topic>, mut cast: Cast) -> Result<Cast, Failed> {
     let mut random = topic.case.stream(1);
     let sending = tokio::spawn(topic::send(topic.clone(), std::mem::take(&mut cast.producers)));
@@ -157,7 +157,7 @@ async fn play_topic(topic: Arc<Topic>, mut cast: Cast) -> Result<Cast, Failed> {
 }
 
 impl Cast {
-    /// `own`: on a connection of its own.
+    /// Adds a consumer. If `own` is set, it gets its own connection.
     fn join(&mut self, topic: &Arc<Topic>, own: bool) -> Result<(), Failed> {
         self.joined += 1;
         let own = own.then(|| client_of(&self.address)).transpose()?;
@@ -166,7 +166,7 @@ impl Cast {
     }
 }
 
-/// Waits until everything is taken and acknowledged.
+/// Waits until all messages are received and acknowledged.
 async fn drain(topic: &Topic) {
     let mut last = (now(), [0; 2]);
     while topic.check().is_ok() {
@@ -185,7 +185,7 @@ async fn drain(topic: &Topic) {
         } else if now() - last.0 > SILENCE {
             let stats = topic.stats(*subscription).await.unwrap_or_default();
             let what =
-                format!("nothing comes any more, but {unfinished:?} are open and the backlog is {backlog:?}: {stats}");
+                format!("delivery has stalled, but messages {unfinished:?} are unacknowledged and the backlog is {backlog:?}: {stats}");
             let messages = unfinished.iter().take(1).copied().collect();
             topic.broke(*subscription, &Broken { what, messages });
         }
@@ -193,7 +193,8 @@ async fn drain(topic: &Topic) {
     }
 }
 
-/// One more message for each partition shows that the next process gives out what is new, and nothing else that was confirmed.
+/// Sends one more message per partition, to check that the restarted server delivers new messages and redelivers none
+/// whose acknowledgement was confirmed.
 async fn finish(topic: &Topic, Cast { producers, audit, members, .. }: Cast) -> Result<(), Failed> {
     for partition in 0..topic.case.partitions {
         topic::send_one(topic, &producers, partition, None, 0).await?;

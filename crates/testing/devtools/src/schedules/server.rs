@@ -1,4 +1,4 @@
-//! A `hulse standalone` that is ended and started again on the same folder, and its REST.
+//! Runs a `hulse standalone` that can be stopped and restarted on the same directory, and calls its admin API.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::run::{self, Failed};
 
-/// Dropping it kills the process; the folder stays.
+/// The server under test. Dropping it kills the process but keeps the directory.
 pub(crate) struct Server {
     binary: String,
     folder: PathBuf,
@@ -22,7 +22,7 @@ pub(crate) struct Server {
     child: Option<Child>,
 }
 
-/// How a server ends.
+/// The way in which the server is terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
     Kill,
@@ -30,7 +30,7 @@ pub(crate) enum End {
 }
 
 impl Server {
-    /// Nothing runs before [`Self::start`].
+    /// Prepares the directory and ports. The process is started by [`Self::start`].
     pub(crate) fn new(binary: &str, folder: &Path) -> Result<Self, Failed> {
         fs::create_dir_all(folder).map_err(|error| Failed(format!("cannot create {}: {error}", folder.display())))?;
         let mut ports = free_ports();
@@ -40,23 +40,24 @@ impl Server {
         Ok(Server { binary, folder, port, web_port, settings: Vec::new(), child: None })
     }
 
-    /// `host:port` of the binary protocol, as the server itself says: by another name, clients would look topics up on a connection of
-    /// its own, and an answer would say nothing about what was sent on the other.
+    /// Returns `host:port` of the binary protocol, exactly as the server advertises it. With another name, clients
+    /// would use a separate connection for lookups, and a response would not prove that earlier messages had arrived on
+    /// the other connection.
     pub(crate) fn address(&self) -> String {
         format!("localhost:{}", self.port)
     }
 
-    /// The way to its REST, also while it does not run.
+    /// Returns a client of the admin API, which stays valid across restarts.
     pub(crate) fn rest(&self) -> Rest {
         Rest { port: self.web_port }
     }
 
-    /// Its data and its log, and whatever belongs to them.
+    /// Returns the directory that holds the server's data, its log and related files.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// `KEY=VALUE` each, from the next start on.
+    /// Sets the `KEY=VALUE` settings, which apply from the next start.
     pub(crate) fn configure(&mut self, settings: Vec<String>) {
         self.settings = settings;
     }
@@ -65,7 +66,7 @@ impl Server {
         self.folder.join("log")
     }
 
-    /// Returns when it is healthy.
+    /// Starts the server and waits until it is healthy.
     pub(crate) async fn start(&mut self) -> Result<(), Failed> {
         let cannot = |error: std::io::Error| Failed(format!("cannot start {}: {error}", self.binary));
         let log = File::options().create(true).append(true).open(self.log_path()).map_err(cannot)?;
@@ -78,7 +79,7 @@ impl Server {
         command.env("HULSE_LOG", "warn").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let child = self.child.insert(command.spawn().map_err(cannot)?);
         let rest = Rest { port: self.web_port };
-        // Ends when the process does, or late on a machine that has no time for it.
+        // The loop ends early if the process exits. Its limit is generous, to allow for an overloaded machine.
         for _ in 0..12_000 {
             if let Ok((200, _)) = rest.call("GET", "/admin/v2/brokers/health", "").await {
                 return Ok(());
@@ -91,14 +92,15 @@ impl Server {
             }
             sleep(Duration::from_millis(10)).await;
         }
-        Err(Failed("the server does not get healthy".to_owned()))
+        Err(Failed("timed out waiting for the server to become healthy".to_owned()))
     }
 
-    /// Returns when the process is gone. After [`End::Stop`] it must have ended well.
+    /// Terminates the server and waits for it to exit. After [`Termination::Stop`], the exit status must indicate
+    /// success.
     pub(crate) async fn end(&mut self, end: End) -> Result<(), Failed> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         match end {
-            // An error means that it has ended already, which the status tells.
+            // An error means that the process has already exited, which its status reports.
             End::Kill => drop(child.kill()),
             End::Stop => run::command("kill", &["-TERM", &child.id().to_string()], &[])?,
         }
@@ -113,10 +115,10 @@ impl Server {
             }
         }
         self.child = Some(child);
-        Err(Failed("the server does not end".to_owned()))
+        Err(Failed("timed out waiting for the server to exit".to_owned()))
     }
 
-    /// Lines of its log that no schedule excuses.
+    /// Returns the first few panics and errors in the server's log. No schedule justifies any.
     pub(crate) fn complaints(&self) -> Vec<String> {
         let log = fs::read(self.log_path()).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
@@ -134,7 +136,8 @@ impl Drop for Server {
     }
 }
 
-/// Below those that the system gives to clients: one of them could take the port while the server is away.
+/// Returns free ports below the ephemeral range, because a client could take an ephemeral port while the server is
+/// down.
 fn free_ports() -> impl Iterator<Item = u16> {
     let first = std::process::id() % 20_000;
     let all = (first..20_000).chain(0..first).filter_map(|port| u16::try_from(10_000 + port).ok());
@@ -147,10 +150,10 @@ pub(crate) struct Rest {
 }
 
 impl Rest {
-    /// Status and body.
+    /// Sends an HTTP request and returns the status and the body.
     ///
     /// # Errors
-    /// There was no answer, or none in time.
+    /// An I/O error if there is no valid response in time.
     pub(crate) async fn call(&self, method: &str, path: &str, body: &str) -> std::io::Result<(u16, String)> {
         let exchange = async {
             let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).await?;

@@ -1,4 +1,4 @@
-//! One topic under test: its two subscriptions with their models, what is sent to it, and the first promise that was broken.
+//! One topic under test: its two subscriptions with their models, its producers, and the first violated guarantee.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,7 +17,8 @@ use super::server::{Rest, Server};
 use crate::bench::{locked, now};
 use crate::run::{Failed, failed};
 
-/// The subscription whose consumers do what they like, and one that reads the topic along.
+/// The two subscriptions of a topic: the one under test, whose consumers act randomly, and an audit subscription that
+/// reads every message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Subscription {
     Tried,
@@ -35,24 +36,24 @@ impl Subscription {
 pub(crate) struct Topic {
     pub(crate) case: Case,
     pub(crate) rest: Rest,
-    /// Where whole histories go.
+    /// The directory to which complete histories are written.
     folder: PathBuf,
-    /// By the number that the models know them by.
+    /// The clients, by the connection id that the models use.
     clients: std::sync::Mutex<BTreeMap<u32, Client>>,
     models: [std::sync::Mutex<Model>; 2],
     broken: std::sync::Mutex<Option<String>>,
     began: Instant,
-    /// Consumers take and acknowledge everything from now on.
+    /// Whether the final phase has started, in which consumers receive and acknowledge everything.
     calm: AtomicBool,
-    /// Whoever makes the server take messages back, until everything sent before has arrived.
+    /// Held by the task that makes the server take messages back, until all messages sent before have arrived.
     pub(crate) turns: Arc<Turns<()>>,
 }
 
-/// The connection that most consumers share.
+/// The id of the connection that most consumers share.
 pub(crate) const SHARED: u32 = 0;
 
 impl Topic {
-    /// Creates it on the server.
+    /// Creates the topic, including its partitions on the server if it is partitioned.
     pub(crate) async fn create(
         case: Case,
         client: &Client,
@@ -96,12 +97,12 @@ impl Topic {
         Subscription::ALL.into_iter().for_each(|subscription| self.with(subscription, &mut act));
     }
 
-    /// Only the first one counts.
+    /// Records a violation and writes the subscription's history to a file. Only the first failure is reported.
     pub(crate) fn broke(&self, subscription: Subscription, broken: &Broken) {
         let (history, whole) =
             self.with(subscription, |model| (model.history.of(&broken.messages), model.history.whole()));
         let file = self.folder.join(format!("{}-{}.history", self.case.topic(), subscription.name()));
-        // It is a help only: what matters is printed.
+        // The file is only a debugging aid; the essential part is printed.
         let _ = std::fs::write(file, whole);
         self.fails(&format!("{} (subscription `{}`)\n{history}", broken.what, subscription.name()));
     }
@@ -134,11 +135,12 @@ impl Topic {
         locked(&self.clients).remove(&connection)
     }
 
-    /// Returns when everything that the server had sent before has arrived, also if it has ended.
+    /// Waits until everything that the server has sent so far has arrived. This also works if the server has exited.
     pub(crate) async fn hear_out(&self) {
         let clients: Vec<Client> = locked(&self.clients).values().cloned().collect();
         for client in clients {
-            // An answer may overtake messages that wait to be written. They are written before the next answers.
+            // A response may overtake messages that wait to be written, but those are written before the following
+            // responses.
             for _ in 0..3 {
                 // An error means that the connection has been read to its end.
                 let _ = timeout(Duration::from_secs(30), client.topics_of("public/default")).await;
@@ -156,7 +158,7 @@ impl Topic {
         self.with_both(Model::ended);
     }
 
-    /// Moves the topic, which closes it and opens it again.
+    /// Unloads the topic, which makes the server close and reopen it.
     pub(crate) async fn unload(&self) {
         let _turn = self.turns.lock().await;
         let began = self.doubts("the topic is unloaded");
@@ -164,7 +166,7 @@ impl Topic {
         self.hear_out().await;
         let is_done = matches!(answer, Ok((204, _)));
         for (subscription, began) in Subscription::ALL.into_iter().zip(began) {
-            // If it is not known to have moved, consumers may have what they had.
+            // If the unload is not known to have succeeded, consumers may still hold their messages.
             self.with(subscription, |model| model.settled(None, if is_done { began } else { 0 }));
         }
         if !is_done {
@@ -180,12 +182,13 @@ impl Topic {
         }
     }
 
-    /// Messages that the server counts as not acknowledged. `None`: it cannot say, or there is no such subscription.
+    /// Returns the subscription's backlog according to the server, or `None` if the request fails or the subscription
+    /// does not exist.
     pub(crate) async fn backlog(&self, subscription: Subscription) -> Option<u64> {
         self.stats(subscription).await?["msgBacklog"].as_u64()
     }
 
-    /// What the server tells of a subscription.
+    /// Returns the server's statistics of a subscription.
     pub(crate) async fn stats(&self, subscription: Subscription) -> Option<serde_json::Value> {
         let kind = if self.case.partitions > 1 { "/partitioned-stats" } else { "/stats" };
         let (_, body) = self.rest.call("GET", &self.path(kind), "").await.ok()?;
@@ -193,7 +196,7 @@ impl Topic {
         Some(stats["subscriptions"][subscription.name()].take())
     }
 
-    /// Whether each partition has both subscriptions.
+    /// Returns whether every partition has both subscriptions.
     pub(crate) async fn has_subscriptions(&self) -> bool {
         for partition in 0..self.case.partitions {
             let suffix = if self.case.partitions > 1 { format!("-partition-{partition}") } else { String::new() };
@@ -208,14 +211,14 @@ impl Topic {
         true
     }
 
-    /// After everything: each subscription has had what the other had.
+    /// The final check: `subscription` must have received every message that `other` received.
     pub(crate) fn check_whole(&self, subscription: Subscription, other: Subscription) -> Result<(), Broken> {
         let other = locked(&self.models[other as usize]);
         self.with(subscription, |model| model.check_whole(&other))
     }
 }
 
-/// One for each partition.
+/// Opens one producer per partition.
 pub(crate) async fn producers(topic: &Arc<Topic>, client: &Client) -> Result<Vec<Producer>, Failed> {
     let case = topic.case;
     let mut producers = Vec::new();
@@ -238,7 +241,7 @@ pub(crate) async fn producers(topic: &Arc<Topic>, client: &Client) -> Result<Vec
     Ok(producers)
 }
 
-/// Sends until the topic is calm, and returns when everything has a receipt.
+/// Sends messages until the final phase starts, and then waits for all receipts.
 pub(crate) async fn send(topic: Arc<Topic>, producers: Vec<Producer>) -> Result<Vec<Producer>, Failed> {
     let mut random = topic.case.stream(0);
     while !topic.is_calm() && topic.check().is_ok() {
@@ -255,7 +258,8 @@ async fn burst(topic: &Topic, producers: &[Producer], random: &mut impl Rng) -> 
     let case = topic.case;
     let one_key = random.random_range(0..case.keys.max(1));
     for _ in 0..random.random_range(1..20) {
-        // Entries have one key each: servers do not look into batches, so with others no order can be kept.
+        // All messages of a batch get the same key. Servers do not look into batches, so mixed keys could not be kept
+        // in order.
         let key = if case.batched { one_key } else { random.random_range(0..case.keys.max(1)) };
         let partition = if case.keys > 0 { key % case.partitions } else { random.random_range(0..case.partitions) };
         let padding = [0, 100, 3000][random.random_range(0..3)];
@@ -273,7 +277,7 @@ pub(crate) async fn send_one(
     padding: usize,
 ) -> Result<(), Failed> {
     let mut number = 0;
-    // The same in both.
+    // Both models assign the same number.
     topic.with_both(|model| number = model.sent(partition, key.as_deref()));
     let payload = format!("{number} {}", ".".repeat(padding)).into();
     let message = OutgoingMessage { payload, key, tag: Some(number as u64), ..Default::default() };

@@ -1,4 +1,4 @@
-//! How figures of bookies are shown.
+//! Formats the results of the bookie benchmark.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub(super) struct Row {
     pub(super) syncs: Vec<Sync>,
 }
 
-/// A column of the table; a value that was not measured is NaN.
+/// A column of the table. Its value is NaN if it was not measured.
 struct Column {
     title: &'static str,
     decimals: usize,
@@ -60,14 +60,14 @@ const COLUMNS: [Column; 15] = [
     },
 ];
 
-/// For a person who waits.
+/// Formats a one-line progress summary of a run.
 pub(super) fn line(run: &Figures) -> String {
     let [rate, p50, p99] = [0, 2, 3].map(|column: usize| (COLUMNS[column].value)(run));
     format!("{rate:.0} adds/s, p50 {p50:.0} µs, p99 {p99:.0} µs")
 }
 
-/// Markdown: a row a case and target, medians over the runs, in parentheses the ratio of the value to the first target's. Columns that
-/// nobody measured are left out.
+/// Formats a Markdown table with one row per case and target. Cells show the median over the runs and, in parentheses,
+/// its ratio to the first target. Columns that were not measured are omitted.
 pub(super) fn table(labels: &[&str], rows: &[Row]) -> String {
     let is_known = |column: &&Column| {
         rows.iter().flat_map(|row| row.runs.iter().flatten()).any(|run| !(column.value)(run).is_nan())

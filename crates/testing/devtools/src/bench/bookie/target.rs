@@ -1,12 +1,12 @@
-//! Which bookie is measured.
+//! Parses the `--target` option of the bookie benchmark.
 
 use std::str::FromStr;
 
-/// One bookie: where it listens, and the processes whose work is counted.
+/// A bookie to benchmark: its address and the processes whose resource use is measured.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Target {
     pub(super) label: String,
-    /// `host:port`.
+    /// The address as `host:port`.
     pub(super) address: String,
     pub(super) pids: Vec<u32>,
 }

@@ -1,6 +1,7 @@
-//! The same load over Kafka's protocol: one topic with partitions, and for each subscription a consumer of all of them.
+//! Generates the same load over the Kafka protocol: one partitioned topic, and for each subscription one consumer of
+//! all partitions.
 //!
-//! Absent on purpose: groups, commits of offsets, idempotence and fetch sessions.
+//! Consumer groups, offset commits, idempotence and fetch sessions are deliberately not used.
 
 mod wire;
 
@@ -17,11 +18,12 @@ use super::target::Kind;
 use super::{incompressible, wall_clock_ms};
 use crate::run::{Failed, failed};
 
-/// As in the Java producer. What becomes due while they are under way shares the next request, and its sync.
+/// The maximum number of requests in flight, as in the Java producer. Batches that become due in the meantime share the
+/// next request and its fsync.
 const REQUESTS_UNDER_WAY: usize = 5;
 const REQUEST_BYTES: u64 = 900_000;
 
-/// Returns when every partition is served.
+/// Creates the topic and waits until every partition is served.
 pub(crate) async fn create(plan: &Plan) -> Result<(), Failed> {
     let sync_after = if plan.target.kind == Kind::Kafka { 1 } else { i64::MAX }.to_string();
     wire::changed(
@@ -42,7 +44,7 @@ pub(crate) async fn produce(load: &Load, mut schedule: Schedule<'_>) -> Result<(
     let plan = &load.plan;
     let (mut reader, mut writer) = connect(&plan.target.address).await?.into_split();
     let (due, mut waiting) = mpsc::channel(plan.window as usize);
-    // One more is in the hands of `receive`.
+    // The capacity is one less than the limit, because `receive` holds one more request.
     let (sent, mut under_way) = mpsc::channel::<Vec<Batch>>(REQUESTS_UNDER_WAY - 1);
     let offer = async {
         while due.send(schedule.next().await).await.is_ok() {}
@@ -100,7 +102,7 @@ async fn ask(plan: &Plan, write: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, F
     Ok(answer(&mut socket, &mut buffer).await?.to_vec())
 }
 
-/// Without its size and id.
+/// Reads one response and returns it without its size and correlation id.
 async fn answer<'a>(socket: &mut (impl AsyncRead + Unpin), buffer: &'a mut Vec<u8>) -> Result<&'a [u8], Failed> {
     let bytes = socket.read_u32().await.map_err(failed)? as usize;
     buffer.resize(bytes.max(buffer.len()), 0);

@@ -1,6 +1,6 @@
-//! The four requests of Kafka's protocol that a load needs, each about one topic, in versions without tagged fields.
+//! Encodes the four Kafka requests that the load needs, each for one topic, in protocol versions without tagged fields.
 //!
-//! Answers come from a server that the referee has started: one that is cut short is a panic.
+//! Responses come from a server that the benchmark started, so a truncated response simply causes a panic.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut};
 use crate::bench::load::Batch;
 use crate::run::Failed;
 
-/// Key and version.
+/// An API key and its version.
 struct Api(i16, i16);
 
 const PRODUCE: Api = Api(0, 3);
@@ -39,14 +39,14 @@ pub(super) fn delete(topic: &str, out: &mut Vec<u8>) {
     });
 }
 
-/// The answer to [`create`] or [`delete`].
+/// Checks the response to [`create`] or [`delete`].
 pub(super) fn changed(mut answer: &[u8]) -> Result<(), Failed> {
     answer.advance(4); // Throttling.
     skip_topic(&mut answer);
     error_code(&mut answer)
 }
 
-/// Batches for the same partition become one.
+/// Encodes a produce request. Batches for the same partition are merged.
 pub(super) fn produce(topic: &str, batches: &[Batch], payload: &[u8], now_ms: u64, out: &mut Vec<u8>) {
     let mut partitions = BTreeMap::<usize, Vec<Batch>>::new();
     batches.iter().for_each(|batch| partitions.entry(batch.topic).or_default().push(*batch));
@@ -73,14 +73,14 @@ pub(super) fn produced(mut answer: &[u8]) -> Result<(), Failed> {
     Ok(())
 }
 
-/// With the limits of the Java consumer.
+/// Encodes a fetch request with the limits of the Java consumer.
 pub(super) fn fetch(topic: &str, offsets: &[u64], wait_ms: u32, out: &mut Vec<u8>) {
     request(FETCH, out, |out| {
         out.put_i32(-1); // Not a replica.
         out.put_u32(wait_ms);
-        out.put_i32(1); // Bytes at least,
-        out.put_i32(50 << 20); // and at most.
-        out.put_u8(0); // Also what is not committed.
+        out.put_i32(1); // Minimum bytes.
+        out.put_i32(50 << 20); // Maximum bytes.
+        out.put_u8(0); // Isolation level: read uncommitted.
         one_topic(topic, out);
         out.put_u32(offsets.len() as u32);
         for (partition, offset) in (0..).zip(offsets) {
@@ -91,7 +91,7 @@ pub(super) fn fetch(topic: &str, offsets: &[u64], wait_ms: u32, out: &mut Vec<u8
     });
 }
 
-/// Moves `offsets` past what has come.
+/// Parses a fetch response and advances `offsets` past the received records.
 pub(super) fn fetched(mut answer: &[u8], offsets: &mut [u64]) -> Result<Vec<Batch>, Failed> {
     answer.advance(4); // Throttling.
     skip_topic(&mut answer);
@@ -99,7 +99,7 @@ pub(super) fn fetched(mut answer: &[u8], offsets: &mut [u64]) -> Result<Vec<Batc
     for _ in 0..answer.get_u32() {
         let partition = answer.get_u32() as usize;
         error_code(&mut answer)?;
-        answer.advance(20); // Two ends of the log, and no aborted transactions.
+        answer.advance(20); // High watermark, last stable offset, and an empty list of aborted transactions.
         let bytes = answer.get_i32().max(0) as usize;
         batches.extend(read_records(&answer[..bytes], partition, &mut offsets[partition])?);
         answer.advance(bytes);
@@ -107,10 +107,10 @@ pub(super) fn fetched(mut answer: &[u8], offsets: &mut [u64]) -> Result<Vec<Batc
     Ok(batches)
 }
 
-/// The key of a record is the time at which it was due.
+/// Encodes one record batch. The key of each record is the time at which it was due.
 fn write_records(batches: &[Batch], payload: &[u8], now_ms: u64, out: &mut Vec<u8>) {
     let count: u64 = batches.iter().map(|batch| batch.messages).sum();
-    out.put_u64(0); // The offset is the server's to give.
+    out.put_u64(0); // The server assigns the offset.
     sized(out, |out| {
         out.put_i32(-1); // Epoch of the leader.
         out.put_u8(2); // Format.
@@ -126,7 +126,7 @@ fn write_records(batches: &[Batch], payload: &[u8], now_ms: u64, out: &mut Vec<u
                 batches.iter().flat_map(|batch| (0..batch.messages).map(|_| batch.due_us)).enumerate()
             {
                 head.clear();
-                head.put_u16(0); // Attributes, and time since the first.
+                head.put_u16(0); // Attributes and timestamp delta.
                 put_varint(index, &mut head);
                 put_varint(8, &mut head);
                 head.put_u64(due_us);
@@ -140,7 +140,7 @@ fn write_records(batches: &[Batch], payload: &[u8], now_ms: u64, out: &mut Vec<u
     });
 }
 
-/// The last batch may be cut off; it comes again.
+/// Decodes record batches. A truncated last batch is ignored, because the next fetch returns it again.
 fn read_records(mut bytes: &[u8], partition: usize, offset: &mut u64) -> Result<Vec<Batch>, Failed> {
     let mut batches: Vec<Batch> = Vec::new();
     while bytes.len() >= 12 {
@@ -148,7 +148,7 @@ fn read_records(mut bytes: &[u8], partition: usize, offset: &mut u64) -> Result<
         let Some(mut records) = bytes.split_off(..length) else { break };
         records.advance(5);
         if first != *offset || records.get_u32() != crc32c::crc32c(records) {
-            return Err(Failed(format!("the batch at offset {offset} is missing or damaged")));
+            return Err(Failed(format!("the batch at offset {offset} is missing or corrupt")));
         }
         records.advance(36);
         for _ in 0..records.get_u32() {
@@ -166,13 +166,13 @@ fn read_records(mut bytes: &[u8], partition: usize, offset: &mut u64) -> Result<
     Ok(batches)
 }
 
-/// Replaces what `out` holds.
+/// Encodes a request, replacing the contents of `out`.
 fn request(Api(key, version): Api, out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     out.clear();
     sized(out, |out| {
         out.put_i16(key);
         out.put_i16(version);
-        out.put_i32(0); // Answers come in order and need no id.
+        out.put_i32(0); // Responses arrive in order, so the correlation id is unused.
         string("bench", out);
         body(out);
     });
@@ -212,13 +212,13 @@ fn error_code(answer: &mut &[u8]) -> Result<(), Failed> {
     }
 }
 
-/// The lowest bit is the sign.
+/// Appends a zigzag varint, whose lowest bit is the sign.
 fn put_varint(value: usize, out: &mut Vec<u8>) {
     prost::encoding::encode_varint(2 * value as u64, out);
 }
 
 fn get_varint(bytes: &mut &[u8]) -> usize {
-    prost::encoding::decode_varint(bytes).expect("the checksum says that we wrote it") as usize / 2
+    prost::encoding::decode_varint(bytes).expect("the checksum confirmed that this benchmark wrote the record") as usize / 2
 }
 
 #[cfg(test)]
