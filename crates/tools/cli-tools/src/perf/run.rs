@@ -93,7 +93,7 @@ where
     }
     let Control { over, ready, .. } = control;
     drop(ready);
-    // Wait until all threads are ready, or until one has failed and dropped its sender.
+    // Wait until all threads are ready, or until all of them have failed and dropped their senders.
     for _ in 0..threads {
         if is_ready.recv().is_err() {
             break;
