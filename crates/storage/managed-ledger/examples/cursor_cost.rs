@@ -7,7 +7,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a tool for developers")]
 
-#[path = "../tests/world/mod.rs"]
+#[path = "../tests/fixture/mod.rs"]
 mod world;
 
 use std::time::{Duration, Instant};

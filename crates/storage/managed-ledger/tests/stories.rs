@@ -1,6 +1,6 @@
-//! Single histories, each about one promise.
+//! Scenario tests of a managed ledger, each about one guarantee.
 
-#![allow(clippy::unwrap_used, reason = "a test may")]
+#![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,8 @@ fn settle(world: &mut World, ml: &mut ManagedLedger, shell: &mut Shell) -> Vec<S
     seen(shell)
 }
 
-/// Effects in short: `+1@0:0#0` added, `!2` failed, `ack 3`.
+/// Drains the recorded effects in short form: `+1@0:0#0` is a confirmed add (token, position, index), `!2` a failed
+/// add, `?2` an add with an unknown outcome, and `ack 3` a receipt.
 fn seen(shell: &mut Shell) -> Vec<String> {
     let brief = |effect: Effect| match effect {
         Effect::Added { token, position, index } => format!("+{token}@{position}#{index}"),
@@ -139,7 +140,7 @@ fn an_old_owner_cannot_take_the_cursor_from_an_idle_new_one() {
     ack(&world, &mut old, &mut shell, id, Position::new(0, 0), Some(10));
     assert_eq!(settle(&mut world, &mut old, &mut shell), ["ack 10"]);
     let (mut new, mut other) = (world.open(), Shell::default());
-    // One has a fenced ledger, the other has none yet.
+    // The first cursor has a fenced ledger, and the second has no ledger yet.
     ack(&world, &mut old, &mut shell, id, Position::new(0, 1), Some(11));
     ack(&world, &mut old, &mut shell, fresh, Position::new(0, 1), Some(12));
     let ends = settle(&mut world, &mut old, &mut shell);
@@ -164,7 +165,7 @@ fn rollover_goes_on_adding_while_the_next_ledger_is_created() {
     // Meanwhile adds go to the full ledger.
     add(&world, &mut ml, &mut shell, 5..7);
     shell.run_task(&world, &mut ml, 0);
-    // Created: what comes now waits until the two are confirmed and the new ledger is in the node.
+    // The next ledger exists now. New adds wait until the two pending ones are confirmed and the ledger is in the node.
     add(&world, &mut ml, &mut shell, 7..8);
     assert_eq!(shell.appends.len(), 2);
     shell.deliver(&world, &mut ml, 2);
@@ -186,7 +187,7 @@ fn a_failed_write_seals_the_ledger_and_goes_on_in_the_next() {
     assert_eq!(seen(&mut shell), ["+0@0:0#0", "new", "?1", "?2", "interrupted"]);
     add(&world, &mut ml, &mut shell, 3..4);
     assert_eq!(settle(&mut world, &mut ml, &mut shell), ["!3", "resumed"]);
-    // Sent again in order; nothing is there twice.
+    // The producer resends in order, and nothing is stored twice.
     add(&world, &mut ml, &mut shell, 1..3);
     assert_eq!(settle(&mut world, &mut ml, &mut shell), ["+1@1:0#1", "+2@1:1#2", "new"]);
 }
@@ -201,7 +202,7 @@ fn on_a_full_disk_adds_are_refused_and_what_is_consumed_is_trimmed() {
     world.bookie.set_read_only(true);
     add(&world, &mut ml, &mut shell, 3..5);
     assert_eq!(settle(&mut world, &mut ml, &mut shell), ["!3", "!4", "interrupted"]);
-    // The next ledger is there, and nobody is called back for it.
+    // The next ledger exists, but writes do not resume yet.
     assert_eq!(ledger_ids(&world), [0, 1]);
     let mut out = Effects::new();
     shell.add(&world, &mut ml, 5, 1);
@@ -213,8 +214,8 @@ fn on_a_full_disk_adds_are_refused_and_what_is_consumed_is_trimmed() {
         shell.tick(&world, &mut ml);
         assert_eq!(settle(&mut world, &mut ml, &mut shell), [""; 0]);
     }
-    assert_eq!(ledger_ids(&world), [0, 1], "no further ledgers are made in vain");
-    // Acknowledged, durable, and trimmed: room for others.
+    assert_eq!(ledger_ids(&world), [0, 1], "no further unusable ledgers are created");
+    // Acknowledging and trimming still work, and free disk space.
     ml.ack(world.now, id, &Ack::Cumulative { position: Position::new(0, 2), remaining: vec![] }, Some(9), &mut out);
     shell.take(&mut out);
     assert_eq!(settle(&mut world, &mut ml, &mut shell), ["ack 9"]);
@@ -269,12 +270,12 @@ fn while_no_cursor_ledger_can_be_had_acknowledgements_go_into_the_node() {
         let stored = cursor_info(&world, "s");
         assert_eq!((stored.cursors_ledger_id, stored.mark_delete_entry_id), (-1, Some(1)));
     }
-    // A crash: what had its receipt is there.
+    // After a crash, every acknowledgement that got a receipt is still there.
     let mut again = world.open();
     let again_id = again.cursor_named("s").unwrap();
     let acked = [0, 1, 2, 3, 4, 5, 6].map(|entry| again.is_acked(again_id, Position::new(0, entry)));
     assert_eq!(acked, [true, true, false, false, true, false, true]);
-    // And with room again there is a ledger again.
+    // Once there is free space, the cursor gets a ledger again.
     world.bookie.set_read_only(false);
     let mut shell = Shell::default();
     ack(&world, &mut again, &mut shell, again_id, Position::new(0, 2), Some(5));
@@ -282,10 +283,10 @@ fn while_no_cursor_ledger_can_be_had_acknowledgements_go_into_the_node() {
     assert!(cursor_info(&world, "s").cursors_ledger_id >= 0);
 }
 
-/// Whose end is known from the ledger's metadata.
+/// The ledger was closed, so its metadata says where it ends.
 #[test]
 fn a_topic_whose_last_entries_are_lost_opens_and_goes_on_behind_them() {
-    // Two messages for each entry that is there, one for each that is not; where none is there, nobody can tell.
+    // The index counts two messages per readable entry and one per lost entry. With no readable entry it is unknown.
     for (kept, index) in [(0, 0), (1, 5), (3, 7)] {
         let mut world = World::new(1, ManagedLedgerConfig { max_entries_per_ledger: 1000, ..small() });
         let (mut ml, mut shell) = (world.open(), Shell::default());
@@ -338,12 +339,12 @@ fn the_cursor_is_stored_where_the_original_looks_for_it() {
     let entries: Vec<_> = entries.iter().map(|view| PositionInfo::decode(view.payload()).unwrap()).collect();
     assert_eq!(entries.iter().map(|entry| (entry.ledger_id, entry.entry_id)).collect::<Vec<_>>(), [(0, 0); 3]);
     assert!(entries.iter().all(|entry| entry.delta.is_none() && entry.properties.len() == 1));
-    // Each is whole: entry 2, then 2 and 3.
+    // Each cursor ledger entry holds the whole state: no ranges, then entry 2, then entries 2 and 3.
     let sets =
         entries.iter().map(|entry| entry.individual_deleted_message_ranges.iter().map(|set| set.values[0]).collect());
     assert_eq!(sets.collect::<Vec<Vec<i64>>>(), [vec![], vec![0b100], vec![0b1100]]);
 
-    // A clean close puts it all into the node, as the original would read it.
+    // A clean close writes the whole state to the node, in the form that Pulsar reads.
     let mut out = Effects::new();
     ml.close(world.now, 9, &mut out);
     shell.take(&mut out);
@@ -385,7 +386,7 @@ fn acknowledgements_with_receipts_share_appends_and_lazy_ones_wait_for_the_tick(
     assert_eq!((seen(&mut shell), shell.appends.len()), (vec!["ack 1".to_owned()], 1));
     shell.deliver(&world, &mut ml, 1);
     assert_eq!((seen(&mut shell).len(), shell.appends.len()), (8, 0));
-    // Without a receipt: nothing before the interval is over.
+    // An acknowledgement without a receipt is not written until the interval has passed.
     ack(&world, &mut ml, &mut shell, id, Position::new(0, 15), None);
     shell.tick(&world, &mut ml);
     assert_eq!(shell.appends.len(), 0);
@@ -407,7 +408,7 @@ fn cursors_come_and_go() {
     let durable = cursor(&mut world, &mut ml, &mut shell, "durable", true);
     let volatile = cursor(&mut world, &mut ml, &mut shell, "volatile", false);
     ack(&world, &mut ml, &mut shell, volatile, Position::new(0, 1), Some(1));
-    assert_eq!(seen(&mut shell), ["ack 1"], "at once: it promises nothing beyond this process");
+    assert_eq!(seen(&mut shell), ["ack 1"], "a non-durable cursor confirms at once, because it stores nothing");
     assert_eq!((ml.backlog_entries(volatile), ml.backlog_entries(durable)), (2, 3));
     ack(&world, &mut ml, &mut shell, durable, Position::new(0, 3), Some(2));
     assert!(matches!(shell.seen.pop(), Some(Effect::AckDone { result: Err(CursorError::BeyondEnd { .. }), .. })));
@@ -499,13 +500,13 @@ fn readers_of_one_backlog_share_reads() {
     shell.take(&mut out);
     assert_eq!(shell.tasks.len(), 1);
     assert_eq!(settle(&mut world, &mut ml, &mut shell), ["read 1: 4", "read 2: 4"]);
-    // And the read went ahead of both.
+    // The shared read also fetched entries ahead of both readers.
     let Read::Ready(entries) = ml.read(1, Position::new(0, 4), limit, &mut out) else { panic!("not kept") };
     assert_eq!(entries.iter().map(|entry| entry.position.entry.0).collect::<Vec<_>>(), [4, 5, 6, 7]);
     assert!(matches!(ml.read(1, Position::new(0, 10), limit, &mut out), Read::AtEnd));
 }
 
-/// Tokens of adds at the times they say, and what is found before which time.
+/// Adds entries with given publish times, and checks the search result for a range of times.
 #[test]
 fn entries_are_found_by_publish_time_over_ledgers_and_crashes() {
     let mut world = World::new(1, small());
@@ -530,7 +531,7 @@ fn entries_are_found_by_publish_time_over_ledgers_and_crashes() {
         ml.find_published(before_ms, Position::EARLIEST, 7, &mut out);
         shell.take(&mut out);
         assert_eq!(settle(&mut world, &mut ml, &mut shell), [found(all[..count].last())], "before {before_ms}");
-        // Behind an entry only what comes after it counts.
+        // A search that starts after an entry ignores the entries up to it.
         ml.find_published(before_ms, all[3], 7, &mut out);
         shell.take(&mut out);
         assert_eq!(settle(&mut world, &mut ml, &mut shell), [found(all[..count].get(4..).and_then(<[_]>::last))]);
@@ -585,7 +586,7 @@ fn contents_are_counted_by_reading() {
         let Some(Effect::Scanned { token: 3, result: Ok(scanned) }) = shell.seen.pop() else { panic!("no answer") };
         let expected = Scanned {
             entries,
-            // `add_published` says two messages in each.
+            // `add_published` puts two messages in each entry.
             messages: entries * 2,
             first: (entries > 0).then_some(all[2]),
             last: all.get(last).copied(),
@@ -609,7 +610,7 @@ fn a_termination_waits_for_what_goes_on_and_is_told_to_all() {
     ml.terminate(world.now, 9, &mut out);
     shell.take(&mut out);
     add(&world, &mut ml, &mut shell, 6..7);
-    // Meanwhile consumers go on.
+    // Consumers can still acknowledge during the termination.
     ack(&world, &mut ml, &mut shell, id, Position::new(0, 0), Some(50));
     let mut done = settle(&mut world, &mut ml, &mut shell);
     for expected in ["!6", "+5@0:5#5", "ack 50", "terminated at 0:5", "terminated at 0:5"] {
@@ -644,7 +645,7 @@ fn readers_elsewhere_hear_of_the_last_entry_when_no_other_follows() {
     let explicit_lac_interval = Some(Duration::from_secs(2));
     let mut world = World::new(1, ManagedLedgerConfig { explicit_lac_interval, ..ManagedLedgerConfig::default() });
     let (mut ml, mut shell) = (world.open(), Shell::default());
-    // In each second: entries that are added, and how often readers have been told at its end.
+    // Each pair is one second: the entries added in it, and the total number of explicit LACs sent by its end.
     let seconds = [(1, 0), (1, 0), (1, 0), (0, 0), (0, 1), (0, 1), (0, 1), (1, 1), (0, 1), (0, 1), (0, 2)];
     for (added, told) in seconds {
         add(&world, &mut ml, &mut shell, 0..added);
@@ -664,7 +665,7 @@ fn the_properties_of_a_subscription_can_be_replaced() {
     let mut id = cursor(&mut world, &mut ml, &mut shell, "s", true);
     add(&world, &mut ml, &mut shell, 0..3);
     settle(&mut world, &mut ml, &mut shell);
-    // First while its state lies in its node alone, then when it has a ledger.
+    // In the first round the state is only in the node; in the second the cursor has a ledger.
     for (entry, name) in [(0, "a"), (1, "b")] {
         let properties: std::collections::BTreeMap<_, _> = [(name.to_owned(), "x".to_owned())].into();
         let mut out = Effects::new();
@@ -673,7 +674,7 @@ fn the_properties_of_a_subscription_can_be_replaced() {
         assert_eq!(settle(&mut world, &mut ml, &mut shell), ["ack 10"]);
         ack(&world, &mut ml, &mut shell, id, Position::new(0, entry), Some(11));
         assert_eq!(settle(&mut world, &mut ml, &mut shell), ["ack 11"]);
-        // A crash.
+        // Reopen without closing, as after a crash.
         (ml, shell) = (world.open(), Shell::default());
         id = ml.cursor_named("s").unwrap();
         let stored = (ml.cursor_stats(id, 0).unwrap().mark_delete, ml.cursor_properties(id));
@@ -699,7 +700,7 @@ fn numbers_kept_with_a_cursor_are_durable_before_what_is_acknowledged_after_them
     assert_eq!(settle(&mut world, &mut ml, &mut shell), ["ack 10"]);
     ack(&world, &mut ml, &mut shell, id, Position::new(0, 0), Some(11));
     assert_eq!(settle(&mut world, &mut ml, &mut shell), ["ack 11"]);
-    // A crash.
+    // Reopen without closing, as after a crash.
     assert_eq!(stored(&world), (Position::new(0, 0), vec![("p".to_owned(), 7)]));
 
     let (mut ml, mut shell) = (world.open(), Shell::default());
@@ -732,7 +733,7 @@ fn new_ledgers_lie_on_as_many_bookies_as_the_policy_says() {
     assert_eq!((made(&world, ledgers[0]), made(&world, ledgers[1])), ((1, 1, 1), (4, 3, 2)));
     assert_eq!(made(&world, cursor_info(&world, "s").cursors_ledger_id), (4, 3, 2));
 
-    // A cluster that is too small says so.
+    // The error says that the cluster has too few bookies.
     let options =
         |config| OpenOptions { owner: 7, create_if_missing: true, config, properties: vec![], now: world.now };
     let error =
@@ -764,7 +765,7 @@ fn a_reader_may_be_held_up_before_the_end() {
         let entries = if let Read::Ready(entries) = read { entries } else { answer.unwrap_or_default() };
         entries.iter().map(|entry| entry.position).collect::<Vec<_>>()
     };
-    // From the cache, and from the bookies when it has forgotten them.
+    // The first round reads from the cache, and the second from bookies after eviction.
     for _ in 0..2 {
         for (from, last, expected) in [
             (at(0, 1), at(0, 2), vec![at(0, 1), at(0, 2)]),
@@ -804,11 +805,11 @@ fn trimming_can_be_ordered_and_may_ignore_retention() {
         (told, ledger_ids(world))
     };
     let (one, both) = (vec!["ack 2".to_owned()], vec!["ack 1".to_owned(), "ack 2".to_owned()]);
-    // Nothing is consumed; then all is, but retention keeps it.
+    // First nothing is consumed. Then everything is, but retention keeps it.
     assert_eq!(order(&mut world, &mut ml, Kept::Unconsumed, None), (one.clone(), all.clone()));
     let end = ml.last_confirmed();
     assert_eq!(order(&mut world, &mut ml, Kept::Retained, Some(end)), (both, all.clone()));
-    // The ledger that takes the adds stays.
+    // The open ledger is never trimmed.
     assert_eq!(order(&mut world, &mut ml, Kept::Unconsumed, None), (one, all[2..].to_vec()));
     assert_eq!((ml.stats().entries, ml.next_index()), (2, 12));
 }
@@ -828,7 +829,7 @@ fn gaps_of_any_length_are_acknowledged_at_once() {
     let mut out = Effects::new();
     let partial = Ack::Individual { position: at(2, 1), remaining: vec![1] };
     ml.ack(world.now, id, &partial, None, &mut out);
-    // Between the second and the last but one: what is asked for is not acknowledged itself.
+    // The bounds, which are the second entry and the second to last, are not acknowledged themselves.
     ml.ack_between(world.now, id, at(0, 1), at(4, 3), &mut out);
     assert_eq!((ml.mark_delete(id), ml.backlog_entries(id)), (Some(at(0, -1)), 4));
     assert!(!ml.is_acked(id, at(0, 1)) && ml.is_acked(id, at(0, 2)) && ml.is_acked(id, at(2, 1)));

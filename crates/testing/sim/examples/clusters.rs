@@ -1,4 +1,4 @@
-//! Plays cluster histories on both cores until one breaks a promise: `cargo xtask sim`.
+//! Runs cluster histories in parallel until one violates an invariant. This is `cargo xtask sim`.
 
 use std::fmt::Debug;
 use std::process::ExitCode;
@@ -11,24 +11,24 @@ use sim::cluster::{Outcome, Planted, Survey, Violation, brokers, explore};
 
 #[derive(Parser)]
 struct Args {
-    /// How many histories
+    /// Number of histories to run
     #[arg(long, default_value_t = 20_000)]
     seeds: u64,
-    /// The first one's seed
+    /// Seed of the first history
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// Threads
+    /// Number of threads
     #[arg(long, default_value_t = 2)]
     threads: usize,
-    /// Only brokers and their topics; else they get a history for every twenty of ledgers
+    /// Run only histories with brokers and topics (by default there is one for every twenty ledger histories)
     #[arg(long)]
     brokers: bool,
-    /// Make each mistake that the simulator has to find, and say how many histories that took
+    /// Inject each bug that the simulator must detect, and print the first seed that detects it
     #[arg(long)]
     mistakes: bool,
 }
 
-/// Between lines of progress.
+/// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
@@ -56,7 +56,8 @@ fn main() -> ExitCode {
     if (args.brokers || ledgers()) && topics() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Plays histories of one kind, and says what they showed. False: that is not as it should be.
+/// Runs histories of one kind and prints their coverage. Returns false if an invariant was violated or a required event
+/// never happened.
 fn tell<P: Send + Debug>(
     args: &Args,
     seeds: u64,
@@ -72,19 +73,19 @@ fn tell<P: Send + Debug>(
             println!("{survey}");
             let missing = survey.missing();
             if !missing.is_empty() {
-                println!("these histories prove too little; never happened: {}", missing.join(", "));
+                println!("insufficient coverage; these events never happened: {}", missing.join(", "));
             }
             missing.is_empty()
         }
         Err(violation) => {
             println!("{violation}");
-            println!("again: cargo xtask sim --seeds 1 --seed {}{option}", violation.seed);
+            println!("to reproduce: cargo xtask sim --seeds 1 --seed {}{option}", violation.seed);
             false
         }
     }
 }
 
-/// The seeds go to the threads one by one; the first violation ends all.
+/// Distributes the seeds to the threads one at a time. The first violation stops all threads.
 fn explore_all<P: Send>(
     args: &Args,
     seeds: u64,

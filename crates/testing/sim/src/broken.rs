@@ -1,6 +1,8 @@
+//! The error for a violated invariant, and the macro that checks an invariant.
+
 use std::fmt;
 
-/// A promise that was not kept.
+/// The description of an invariant that a history violated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken(pub String);
 
@@ -10,7 +12,7 @@ impl fmt::Display for Broken {
     }
 }
 
-/// Returns with [`Broken`] unless the condition holds.
+/// Returns an [`InvariantError`] with the formatted message unless the condition holds.
 macro_rules! promise {
     ($kept:expr, $($what:tt)*) => {
         if !$kept {

@@ -1,3 +1,5 @@
+//! Minimal executors that poll futures on the caller's thread, without a runtime.
+
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -15,12 +17,12 @@ impl<T> Default for Executor<T> {
 }
 
 impl<T> Executor<T> {
-    /// Takes a future; it does not run before it is polled.
+    /// Adds a future. It does not run until it is polled.
     pub fn spawn(&mut self, task: impl Future<Output = T> + 'static) {
         self.tasks.push(Box::pin(task));
     }
 
-    /// Tasks that have not ended.
+    /// Returns the number of unfinished tasks.
     pub fn len(&self) -> usize {
         self.tasks.len()
     }
@@ -30,7 +32,7 @@ impl<T> Executor<T> {
         self.tasks.is_empty()
     }
 
-    /// Polls task number `index` once; returns its output and forgets it if that was its end.
+    /// Polls task number `index` once. If it finishes, it is removed and its output is returned.
     pub fn poll(&mut self, index: usize) -> Option<T> {
         let poll = self.tasks[index].as_mut().poll(&mut Context::from_waker(Waker::noop()));
         match poll {
@@ -44,8 +46,8 @@ impl<T> Executor<T> {
     }
 }
 
-/// Runs one future to its end, calling `meanwhile` whenever it waits. Gives up, with `None`, if it still waits after
-/// `patience` such calls: nothing that could wake it is left.
+/// Runs one future to completion, calling `meanwhile` whenever it is pending. Returns `None` if it is still pending
+/// after `max_polls` polls, which is taken to mean that it is stuck.
 pub fn run<T>(task: impl Future<Output = T>, patience: usize, mut meanwhile: impl FnMut()) -> Option<T> {
     let mut task = std::pin::pin!(task);
     for _ in 0..patience {

@@ -1,4 +1,6 @@
-//! Plays histories on a disk that crashes, and counts what that proved.
+//! The harness for single-node histories: runs them on a disk that crashes, and counts what they covered.
+//!
+//! A history consists of several *lives*. A life is one run of the process, from its start to a crash or kill.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,14 +18,15 @@ use rand::{Rng, SeedableRng};
 use crate::broken::Broken;
 use crate::streams::stream;
 
-/// Something durable that is put to the test: a store, a log, a whole node.
+/// A durable component under test, such as a store, a log or a whole node.
 pub trait Subject {
-    /// What it promised so far; survives every crash, because the users remember.
+    /// The model of what the component has acknowledged so far. It survives every crash, as the clients' knowledge
+    /// does.
     type Promises: Default;
 
-    /// One life on a disk, from opening (or recovery) through a check of all promises and `steps` steps of work to its
-    /// end. Returns early when the disk has crashed. Any failure that comes neither from the crash nor from
-    /// [`Record::trouble`] is a broken promise.
+    /// Runs one life on a disk: opens or recovers the component, checks it against the model, and performs `steps`
+    /// steps of work. Returns early if the disk has crashed. A failure that is caused neither by the crash nor by
+    /// [`Record::disk_fault`] is an invariant violation.
     fn live(
         disk: &SimDisk,
         promises: &mut Self::Promises,
@@ -32,39 +35,39 @@ pub trait Subject {
         record: &mut Record,
     ) -> Result<(), Broken>;
 
-    /// Files in which a turned bit must be noticed, with their lengths in bytes.
+    /// Returns the files in which a flipped bit must be detected, with their lengths in bytes.
     fn damageable(_disk: &SimDisk) -> Vec<(PathBuf, u64)> {
         Vec::new()
     }
 }
 
-/// How often each interesting thing happened: a run in which one never did proves nothing.
+/// The number of occurrences of each interesting event. A run in which an event never happened proves nothing about it.
 pub type Counts = BTreeMap<&'static str, u64>;
 
-/// What is written down about a history while it is played.
+/// The event counts and event log that are recorded while a history runs.
 #[derive(Debug, Default)]
 pub struct Record {
     counts: Counts,
     trouble: Trouble,
-    /// Told only when a history that broke a promise is played again.
+    /// The event log. It is kept only when a failing history is run again.
     story: Option<Vec<String>>,
 }
 
-/// What may keep a life from going on although its disk does not crash.
+/// The disk fault, other than a crash, that may make operations fail in a life.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Trouble {
     #[default]
     None,
-    /// An operation fails.
+    /// One disk operation fails.
     Failing,
-    /// There is little room.
+    /// The disk has little free space.
     Full,
-    /// Bits have turned.
+    /// Bits on the disk were flipped.
     Damaged,
 }
 
 impl Record {
-    /// A record with a story.
+    /// Creates a record that keeps an event log.
     pub(crate) fn telling() -> Record {
         Record { story: Some(Vec::new()), ..Record::default() }
     }
@@ -73,22 +76,22 @@ impl Record {
         (self.counts, self.story.unwrap_or_default())
     }
 
-    /// What may make work fail in this life.
+    /// Returns the disk fault that may make operations fail in this life.
     pub fn trouble(&self) -> Trouble {
         self.trouble
     }
 
-    /// There is room again: from now on, all work must succeed.
+    /// Records that the disk has free space again, so that all operations must succeed from now on.
     pub fn space_is_back(&mut self) {
         self.trouble = Trouble::None;
     }
 
-    /// Something interesting happened.
+    /// Counts an interesting event.
     pub fn count(&mut self, what: &'static str) {
         *self.counts.entry(what).or_default() += 1;
     }
 
-    /// A line of the story, if it is told.
+    /// Appends a line to the event log, if one is kept.
     pub fn tell(&mut self, line: impl FnOnce() -> String) {
         if let Some(story) = &mut self.story {
             story.push(line());
@@ -96,49 +99,49 @@ impl Record {
     }
 }
 
-/// One history.
+/// The parameters of one single-node history.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plan {
-    /// Fixes everything: workload, scheduling, what crashes leave.
+    /// Determines the workload, the scheduling, and what survives each crash.
     pub seed: u64,
     /// Steps of work in the first life.
     pub steps: u32,
-    /// The operation at which the first life is cut; `None`: after its last step.
+    /// The disk operation at which the first life crashes. With `None` it crashes after its last step.
     pub cut: Option<u64>,
-    /// The sync point that does nothing.
+    /// The sync point whose fsync is omitted.
     pub skip: Option<SyncPoint>,
-    /// An operation of the first life that fails, and how.
+    /// The number of a disk operation of the first life that fails, and its error.
     pub fault: Option<(u64, Fault)>,
-    /// Room on the disk in the first life, in bytes.
+    /// Capacity of the disk in the first life, in bytes.
     pub capacity: Option<u64>,
-    /// Bits that turn over between the first life and the second, in files that the subject chooses.
+    /// Number of bits flipped between the first and the second life, in files that the subject chooses.
     pub flips: u32,
 }
 
-/// What a history showed that kept all its promises.
+/// The result of a history that violated no invariant.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Played {
-    /// Operations of the first life.
+    /// The disk operations of the first life.
     pub ops: Vec<Op>,
-    /// Lives that were cut in the middle of an operation.
+    /// Number of lives that crashed in the middle of a disk operation.
     pub cuts: u64,
-    /// Starts on what an earlier life had left.
+    /// Number of starts on the data of an earlier life.
     pub recoveries: u64,
-    /// Digest of everything that was written, in all lives.
+    /// A hash of all disk writes of all lives.
     pub trace: u64,
-    /// Syncs by point, in all lives.
+    /// Number of fsyncs per sync point, over all lives.
     pub syncs: BTreeMap<SyncPoint, u64>,
     pub counts: Counts,
 }
 
-/// A history that broke a promise.
+/// A history that violated an invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
     pub plan: Plan,
-    /// Which life noticed, counted from 0.
+    /// The life in which the violation was detected, counted from 0.
     pub life: usize,
     pub broken: Broken,
-    /// What happened, operations of the disk included.
+    /// The event log, including disk operations.
     pub story: Vec<String>,
 }
 
@@ -151,19 +154,19 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Steps of the lives after the first: after a crash (or, sometimes, a kill), some more work, another crash, and so on.
-/// One only recovers and checks, so that what was shown after a kill meets a crash before anything else makes it durable;
-/// so does the last.
+/// Number of steps in each life after the first. Each life follows a crash or, sometimes, a kill. The lives with 0
+/// steps only recover and check, so that data which was visible after a kill meets a crash before any other write makes
+/// it durable.
 const LATER_LIVES: [u32; 4] = [6, 0, 12, 0];
 
-/// Plays one history: the first life is cut as planned, the second is often cut while it still recovers.
+/// Runs one history. The first life crashes as planned, and the second often crashes during its recovery.
 pub fn play<S: Subject>(plan: Plan) -> Result<Played, Box<Violation>> {
     let mut record = Record::default();
     play_recorded::<S>(plan, &mut record)
         .map_err(|(life, broken)| Box::new(Violation { plan, life, broken, story: Vec::new() }))
 }
 
-/// Plays a history that breaks a promise once more, and tells its story.
+/// Runs a failing history again to record its event log.
 pub fn tell<S: Subject>(mut violation: Box<Violation>) -> Box<Violation> {
     let mut record = Record::telling();
     let _ = play_recorded::<S>(violation.plan, &mut record);
@@ -173,7 +176,7 @@ pub fn tell<S: Subject>(mut violation: Box<Violation>) -> Box<Violation> {
 
 fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, (usize, Broken)> {
     let (mut work, mut faults) = (stream(plan.seed, "work"), stream(plan.seed, "faults"));
-    // The same history must meet a different fate at each of its cuts.
+    // Mix the cut into the seed, so that each cut of the same history gets different crash outcomes.
     let mut fates = SmallRng::seed_from_u64(faults.random::<u64>() ^ plan.cut.unwrap_or(u64::MAX));
 
     let mut promises = S::Promises::default();
@@ -230,9 +233,9 @@ fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, 
             for _ in 0..if files.is_empty() { 0 } else { plan.flips } {
                 let (path, len) = &files[fates.random_range(0..files.len())];
                 let (offset, bit) = (fates.random_range(0..*len), fates.random_range(0..8));
-                record.tell(|| format!("bit {bit} at {offset} of {} turns", path.display()));
+                record.tell(|| format!("bit {bit} at offset {offset} of {} is flipped", path.display()));
                 disk.flip_bit(path, offset, bit)
-                    .map_err(|error| (life, Broken(format!("cannot damage the disk: {error}"))))?;
+                    .map_err(|error| (life, Broken(format!("cannot corrupt the disk: {error}"))))?;
             }
         }
     }
@@ -241,8 +244,8 @@ fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, 
     Ok(played)
 }
 
-/// Runs without printing panics, which break a promise, too: the database asserts when its disk fails, the store catches
-/// that, and thousands of backtraces would take most of the time.
+/// Runs a closure without printing panics, and turns an uncaught panic into an invariant violation. The database panics
+/// when its disk fails and the store catches that; printing thousands of backtraces would take most of the run time.
 pub(crate) fn quietly<T>(run: impl FnOnce() -> Result<T, Broken>) -> Result<T, Broken> {
     thread_local!(static QUIET: Cell<bool> = const { Cell::new(false) });
     static HOOK: Once = Once::new();
@@ -264,7 +267,7 @@ pub(crate) fn quietly<T>(run: impl FnOnce() -> Result<T, Broken>) -> Result<T, B
     })
 }
 
-/// What many histories showed together.
+/// Totals over many histories.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     pub histories: u64,
@@ -289,7 +292,7 @@ impl Tally {
     }
 }
 
-/// Cuts the history of one seed at every operation.
+/// Runs the history of one seed once without a cut, and once with a crash at each of its disk operations.
 pub fn cut_everywhere<S: Subject>(plan: Plan, tally: &mut Tally) -> Result<(), Box<Violation>> {
     let whole = play::<S>(Plan { cut: None, ..plan })?;
     tally.add(&whole);
@@ -299,10 +302,10 @@ pub fn cut_everywhere<S: Subject>(plan: Plan, tally: &mut Tally) -> Result<(), B
     Ok(())
 }
 
-/// Plays histories with one sync left out until one breaks a promise; `None` if none of them does.
+/// Runs histories with the fsync at `point` omitted until one violates an invariant. Returns `None` if none does.
 ///
-/// Half of the cuts fall behind a sync that was left out; the others hit every kind of operation equally often, however
-/// rare it is.
+/// Half of the crashes happen shortly after an omitted fsync. The others hit every kind of operation equally often,
+/// however rare it is.
 pub fn find_missing_sync<S: Subject>(
     point: SyncPoint,
     steps: u32,
@@ -337,7 +340,7 @@ pub fn find_missing_sync<S: Subject>(
     None
 }
 
-/// Operations that are alike.
+/// Returns a label that is the same for operations of the same kind.
 fn kind(op: &Op) -> String {
     let folder = |path: &Path| path.parent().unwrap_or(path).display().to_string();
     match op {

@@ -1,17 +1,34 @@
-//! Plays the product's own cores on machines that crash, and checks that every promise was kept.
+//! Deterministic simulation: runs Hulse's own state machines on simulated machines that crash, and checks their
+//! invariants.
 //!
-//! What lives here: histories of one node (seeded workloads with a model of what was promised: [`Subject`]), the harness that cuts
-//! them at every write, lets disks fail and leaves out single syncs; and histories of whole clusters, with a network between the
-//! machines ([`cluster`]), and with brokers that serve topics on them ([`cluster::brokers`]). The disk is [`disk::simulated::SimDisk`].
+//! A *history* is one simulated execution, fixed by a seed. This crate contains histories of a single node (seeded
+//! workloads with a model of what was acknowledged; see [`Subject`]) and the harness that crashes them at every write,
+//! injects disk faults and omits single fsyncs. It also contains histories of whole clusters with a network between the
+//! machines ([`cluster`]), and of brokers that serve topics on such clusters ([`cluster::brokers`]). The disk is
+//! [`disk::simulated::SimDisk`].
 //!
-//! What this room must never contain: a second implementation of anything in the product. It has no clock, no thread and
-//! no randomness but the seed.
+//! The crate must never contain a second implementation of anything in the product. It uses no real clock, no threads,
+//! and no randomness other than the seed.
 //!
-//! Read first: [`Subject`], [`Plan`], [`promises::Promises`]; for clusters [`cluster::Plan`], for brokers [`cluster::brokers::Plan`].
-//! Tests: `tests/node.rs`, `tests/metadata.rs`, `tests/cluster.rs`, `tests/brokers.rs` and `tests/transactions.rs` play the histories;
-//! `cargo xtask sim` plays many more of clusters.
-//! One that breaks a promise prints its story and its plan, which plays it again. A new sync point goes into the list of
-//! its crate (`bookie::SYNC_POINTS`, `metadata::sync_points::ALL`): the tests leave out each of them and must then find something lost.
+//! Read [`Subject`], [`Plan`] and [`model::Model`] first; for clusters read [`cluster::Plan`], and for brokers
+//! [`cluster::brokers::Plan`].
+//!
+//! `tests/node.rs`, `tests/metadata.rs`, `tests/cluster.rs`, `tests/brokers.rs` and `tests/transactions.rs` run the
+//! histories, and `cargo xtask sim` runs many more cluster histories. A history that violates an invariant prints its
+//! event log and its plan, which reproduces it.
+//!
+//! # Where to start
+//!
+//! - To add an fsync to the product, add its sync point to its crate's list (`bookie::SYNC_POINTS`,
+//!   `metadata::sync_points::ALL`). The tests omit each sync point in turn and must then find a loss.
+//! - To change what can happen to a simulated cluster, start in `cluster::draw`, `cluster::conditions` and
+//!   `cluster::plan`.
+//! - To change the invariants of replicated ledgers, start in `cluster::model` and `cluster::history::checks`.
+//!   `cluster::injected_bug` has the bugs that they must detect.
+//! - To change the invariants of topics that move between brokers, start in `cluster::brokers::model` and
+//!   `cluster::brokers::draw`.
+//! - To change the runtime of a simulated shard, start in `cluster::brokers::process`.
+//! - To change how backups are checked, start at [`CopiedHistory`].
 
 mod broken;
 pub mod cluster;

@@ -1,4 +1,4 @@
-//! One machine: the product's own parts on one simulated disk, and the order in which they get to run.
+//! One simulated node: the product's components on one simulated disk, scheduled by the history.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,8 +36,8 @@ pub(crate) struct Machine {
     pub(crate) sink: Arc<dyn AddSink>,
 }
 
-/// The bookie's core and what waits for its next commit. Nothing is committed but by [`InlineBookie::commit`], and nothing is merged but
-/// by [`InlineBookie::compact`].
+/// The bookie's state machine and the requests waiting for its next commit. Only [`InlineBookie::commit`] commits, and
+/// only [`InlineBookie::compact`] compacts.
 pub(crate) struct InlineBookie {
     core: Mutex<BookieCore>,
     compactor: Mutex<Compactor>,
@@ -45,15 +45,15 @@ pub(crate) struct InlineBookie {
     waiting: Mutex<Vec<Request>>,
 }
 
-/// Answers of the bookie on their way to the topics.
+/// The bookie's responses that have not been delivered to the topics yet.
 #[derive(Default)]
 pub(crate) struct Arrivals(Mutex<Vec<AddDone>>);
 
-/// Turns of the log that a waiting future may take before it counts as stuck.
+/// Number of iterations that a future may stay pending before it counts as stuck.
 pub(crate) const PATIENCE: usize = 10_000;
 
 impl Machine {
-    /// Starts everything on what the disk holds. `None` if the disk crashed meanwhile.
+    /// Starts all components from the content of the disk. Returns `None` if the disk crashes during the start.
     pub(crate) fn start(
         disk: &SimDisk,
         config: &Arc<ManagedLedgerConfig>,
@@ -78,12 +78,12 @@ impl Machine {
 
         let (core, recovered) = started!("the bookie", BookieCore::open(bookie_config(rng.random_bool(0.2)), plain));
         if record.trouble() == Trouble::Damaged {
-            record.tell(|| format!("damage found: {:?}", recovered.damage));
+            record.tell(|| format!("corruption found: {:?}", recovered.damage));
             if !recovered.damage.is_empty() {
                 record.count("damage found");
             }
         } else if !recovered.damage.is_empty() {
-            return Err(Broken(format!("the log is damaged after a crash: {:?}", recovered.damage)));
+            return Err(Broken(format!("the log is corrupt after a crash: {:?}", recovered.damage)));
         }
         let reader = core.reader();
         let bookie = Arc::new(InlineBookie {
@@ -110,17 +110,18 @@ impl Machine {
         Ok(Some(Machine { disk: disk.clone(), store, bookie, context, arrivals, sink }))
     }
 
-    /// Runs a future to its end; the log commits whenever it waits.
+    /// Runs a future to completion, committing the bookie's log whenever the future is pending.
     pub(crate) fn run<T>(&self, task: impl Future<Output = T>) -> Result<T, Broken> {
         let answer = executor::run(task, PATIENCE, || self.bookie.commit());
-        answer.ok_or_else(|| Broken("a future waits for something that never comes".to_owned()))
+        answer.ok_or_else(|| Broken("a future never completes".to_owned()))
     }
 }
 
-/// The bookie leaves more room than the metadata store asks for, as in production: a full disk must not stop both.
+/// The bookie's free-space reserve. As in production, it exceeds what the metadata store needs, so that a full disk
+/// does not stop both.
 pub(crate) const RESERVE_BYTES: u64 = 9 << 20;
 
-/// Numbers so small that segments are sealed, freed, reused and merged within a few dozen adds.
+/// Returns settings so small that segments are sealed, freed, reused and merged within a few dozen adds.
 fn bookie_config(sort_at_once: bool) -> BookieConfig {
     let rewriting =
         |threshold, seconds| Some(Rewriting { threshold, interval: Duration::from_secs(seconds), max_run_time: None });
@@ -147,7 +148,7 @@ fn bookie_config(sort_at_once: bool) -> BookieConfig {
 }
 
 impl InlineBookie {
-    /// Makes everything that waits durable, and answers it.
+    /// Commits all waiting requests and answers them.
     pub(crate) fn commit(&self) {
         let waiting = std::mem::take(&mut *self.waiting.lock());
         if !waiting.is_empty() {
@@ -155,22 +156,22 @@ impl InlineBookie {
         }
     }
 
-    /// Housekeeping of an idle bookie.
+    /// Runs the housekeeping of an idle bookie.
     pub(crate) fn tick(&self) {
         self.core.lock().tick();
     }
 
-    /// One step of compaction at this time.
+    /// Runs one step of compaction at virtual time `ms`.
     pub(crate) fn compact(&self, ms: u64) {
         self.compactor.lock().step(CompactionNow { monotonic: Duration::from_millis(ms), unix_ms: ms });
     }
 
-    /// The log as it is now, held for a copy.
+    /// Returns a snapshot of the log, which keeps its segments for a copy.
     pub(crate) fn copy(&self) -> LogCopy {
         self.reader.copy()
     }
 
-    /// Merges since the start.
+    /// Returns the number of compaction merges since the start.
     pub(crate) fn merges(&self) -> u64 {
         self.reader.compaction_status().merges
     }

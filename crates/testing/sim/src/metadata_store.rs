@@ -1,4 +1,4 @@
-//! The embedded metadata store alone.
+//! Histories of the embedded metadata store on its own.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,18 +15,18 @@ use crate::executor;
 use crate::harness::{Record, Subject};
 use crate::sorted_writes::SortedWrites;
 
-/// Puts, deletions, numbered and ephemeral nodes, one after another.
+/// A sequential workload of puts, deletions, and sequential and ephemeral nodes.
 pub struct MetadataHistory;
 
 type Tree = BTreeMap<String, Bytes>;
 
-/// The nodes that must be there, and the write whose outcome is open.
+/// The model of the store: the nodes that must exist, and the write whose outcome is unknown.
 #[derive(Debug, Default)]
 pub struct MetadataPromises {
     sure: Tree,
-    /// The tree with the open write.
+    /// The tree as it is if the write with the unknown outcome took effect.
     maybe: Option<Tree>,
-    /// Numbers below this have been given out.
+    /// All sequence numbers below this have been issued.
     next_number: u64,
 }
 
@@ -55,7 +55,7 @@ impl Subject for MetadataHistory {
         };
         let lived = live(&store, disk, promises, rng, steps, record);
         if rng.random_bool(0.5) {
-            // Otherwise dropping the store would close it in order.
+            // Crash now, because dropping the store would close it cleanly.
             disk.crash_now();
         }
         lived
@@ -76,7 +76,7 @@ fn live(
     };
     promise!(
         found == promises.sure || promises.maybe.as_ref() == Some(&found),
-        "nodes found: {:?}, promised: {:?}, open: {:?}",
+        "nodes found: {:?}, acknowledged: {:?}, with the pending write: {:?}",
         found.keys(),
         promises.sure.keys(),
         promises.maybe.as_ref().map(|tree| tree.keys())
@@ -92,7 +92,8 @@ fn live(
     Ok(())
 }
 
-/// Everything below the root except parents; ephemeral nodes of an earlier life must be gone.
+/// Reads all nodes that have a value, which leaves out parents. Ephemeral nodes of an earlier life must not be among
+/// them.
 fn read_tree(store: &EmbeddedStore) -> Option<Tree> {
     let mut tree = Tree::new();
     let mut folders = vec!["/".to_owned()];
@@ -109,7 +110,7 @@ fn read_tree(store: &EmbeddedStore) -> Option<Tree> {
     Some(tree)
 }
 
-/// One write; false if it failed for a reason that only a crash can have.
+/// Performs one random write. Returns false if it failed with an error that only a crash can cause.
 fn step(
     store: &EmbeddedStore,
     promises: &mut MetadataPromises,
@@ -132,7 +133,7 @@ fn step(
             promises.maybe = Some(after.clone());
             match now(store.delete(&path, Expected::Any)) {
                 Err(error) if error.is_not_found() => {
-                    promise!(!there, "node `{path}` was promised, and is not there to be deleted");
+                    promise!(!there, "node `{path}` was acknowledged, but its deletion does not find it");
                     Ok(())
                 }
                 other => {
@@ -143,7 +144,8 @@ fn step(
         }
         7..9 => {
             record.count("numbered");
-            // The number is not known before the answer, so the node is deleted again and only the number is checked.
+            // The path is unknown until the response arrives, so the node is deleted again and only its number is
+            // checked.
             match now(store.create("/numbered/n-", Bytes::new(), CreateMode::PersistentSequential)) {
                 Ok(created) => {
                     let number = created.path.rsplit('-').next().and_then(|number| number.parse::<u64>().ok());
@@ -176,7 +178,7 @@ fn step(
     Ok(true)
 }
 
-/// In inline mode every answer is there at once.
+/// Returns the result of a store call, which is ready at once in inline mode.
 fn now<T>(answer: impl Future<Output = Result<T, MetadataError>>) -> Result<T, MetadataError> {
     executor::run(answer, 1, || ()).expect("an inline store answers at once")
 }

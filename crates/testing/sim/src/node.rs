@@ -1,4 +1,5 @@
-//! A whole node: metadata store, bookie, ledgers, managed ledgers and cursors, worked on by producers and consumers.
+//! Histories of a whole node (metadata store, bookie, ledgers, managed ledgers and cursors) under a workload of
+//! producers and consumers.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,10 +26,11 @@ mod work;
 pub use self::copying::CopiedHistory;
 use self::copying::Copying;
 
-/// Adds, reads, acknowledgements, cursors and topics coming and going, clocks moving on; in a random order of commits and tasks.
+/// A workload of adds, reads, acknowledgements, creation and deletion of cursors and topics, and clock ticks, with
+/// commits and tasks in random order.
 pub struct NodeHistory;
 
-/// What all topics promised, and the time.
+/// The models of all topics, and the virtual clock.
 #[derive(Clone, Default)]
 pub struct NodePromises {
     topics: BTreeMap<u32, Promises>,
@@ -38,7 +40,7 @@ pub struct NodePromises {
 const TOPICS: u32 = 2;
 const CURSORS: u32 = 3;
 
-/// One life of the node.
+/// The state of one life of the node.
 struct Node<'a> {
     machine: Machine,
     topics: BTreeMap<u32, ManagedLedger>,
@@ -46,16 +48,16 @@ struct Node<'a> {
     promises: &'a mut NodePromises,
     record: &'a mut Record,
     next_token: u64,
-    /// Requests without an answer yet.
+    /// Requests that have no response yet, by topic and token.
     open: BTreeMap<(u32, u64), Request>,
-    /// Answers to reads.
+    /// Results of reads, by reader.
     read: BTreeMap<u64, Vec<Seen>>,
     last_ledger: BTreeMap<u32, Position>,
     copying: Option<Copying>,
     is_copied: bool,
 }
 
-/// What an answer will be about.
+/// A pending request, kept to interpret its response.
 #[derive(Clone, Debug)]
 enum Request {
     Ack { cursor: String, ack: AckedBits },
@@ -78,7 +80,8 @@ impl Subject for NodeHistory {
         NodeHistory::live_copied(disk, promises, rng, steps, record, false)
     }
 
-    /// All segments, sorted ones included, but the newest of the log: its last commit cannot be told from one that was never finished.
+    /// Returns all segments, including sorted ones, except the newest of the log, whose last commit cannot be
+    /// distinguished from an unfinished one if it is corrupt.
     fn damageable(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
         let segments = disk.files().into_iter().filter(|(path, _)| has_suffix(path, "seg"));
         let number = |path: &PathBuf| path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
@@ -91,7 +94,7 @@ impl Subject for NodeHistory {
 }
 
 impl NodeHistory {
-    /// As [`Subject::live`]; with `is_copied`, copies are taken meanwhile.
+    /// Works like [`Subject::run_life`]. With `is_copied`, backups are taken during the life.
     fn live_copied(
         disk: &SimDisk,
         promises: &mut NodePromises,
@@ -126,10 +129,11 @@ impl NodeHistory {
         if node.machine.bookie.merges() > 0 {
             node.count("merged");
         }
-        // Dropping the metadata store would close it in order; a crash does not.
+        // Crash now, because dropping the metadata store would close it cleanly.
         disk.crash_now();
         match lived {
-            // The product may fail in any way that its dying disk makes it, but what it has shown and promised counts.
+            // The product may fail in any way that a failing disk causes, but what it returned and acknowledged is
+            // still checked.
             Err(Failed::Stopped) => Ok(()),
             Err(Failed::Broken(broken)) => Err(broken),
             Ok(()) => Ok(()),
@@ -139,7 +143,7 @@ impl NodeHistory {
 
 /// Why a life ended before its last step.
 enum Failed {
-    /// The disk crashed, or failed in a way that work cannot go on.
+    /// The disk crashed, or failed so that work cannot continue.
     Stopped,
     Broken(Broken),
 }
@@ -150,7 +154,7 @@ impl From<Broken> for Failed {
     }
 }
 
-/// Numbers so small that everything rolls over.
+/// Returns settings so small that all kinds of ledgers roll over within one history.
 fn config() -> ManagedLedgerConfig {
     ManagedLedgerConfig {
         max_entries_per_ledger: 6,
@@ -206,7 +210,7 @@ impl Node<'_> {
         Ok(())
     }
 
-    /// After the disk was full: everybody works again, without a restart.
+    /// Frees disk space after the disk was full, and checks that all topics work again without a restart.
     fn space_comes_back(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
         self.machine.disk.set_capacity_bytes(None);
         for _ in 0..5 {
@@ -222,7 +226,7 @@ impl Node<'_> {
         Ok(())
     }
 
-    /// Time passes for everybody.
+    /// Advances the clock, and runs the timers of all topics and the bookie.
     fn tick_all(&mut self, ms: u64) -> Result<(), Failed> {
         self.promises.clock_ms += ms;
         for topic in self.topics.keys().copied().collect::<Vec<_>>() {
@@ -243,14 +247,15 @@ impl Node<'_> {
         if self.machine.disk.has_crashed() { Err(Failed::Stopped) } else { Ok(()) }
     }
 
-    /// A failure that needs an excuse: the disk crashed, and nothing can go on, or it fails, and other things may.
+    /// Handles a failure, which only a disk fault may cause. After a crash the life ends, with another disk fault it
+    /// continues, and on a healthy disk the failure is a violation.
     fn excuse(&self, what: impl FnOnce() -> String) -> Result<(), Failed> {
         self.alive()?;
         if self.record.trouble() == Trouble::None { Err(Broken(what()).into()) } else { Ok(()) }
     }
 
     fn promise(&mut self, topic: u32) -> &mut Promises {
-        self.promises.topics.get_mut(&topic).expect("every topic has promises")
+        self.promises.topics.get_mut(&topic).expect("every topic has a model")
     }
 
     fn count(&mut self, what: &'static str) {
@@ -273,7 +278,7 @@ impl Node<'_> {
         self.next_token
     }
 
-    /// Opens a topic; false if it is not there and not to be created.
+    /// Opens a topic. Returns false if it does not exist and `create_if_missing` is not set.
     fn open(&mut self, topic: u32, create_if_missing: bool) -> Result<bool, Failed> {
         let options = OpenOptions {
             owner: u64::from(topic),
@@ -298,7 +303,7 @@ impl Node<'_> {
         }
     }
 
-    /// Compares a topic with its promises.
+    /// Compares a topic's entries and cursors with its model.
     fn check(&mut self, topic: u32, rng: &mut SmallRng) -> Result<(), Failed> {
         let entries = self.read_from(topic, Position::EARLIEST, usize::MAX, rng)?;
         let managed_ledger = &self.topics[&topic];
@@ -330,7 +335,7 @@ impl Node<'_> {
         Ok(())
     }
 
-    /// Reads confirmed entries to the end, or so many.
+    /// Reads confirmed entries until the end of the topic or until at least `max_entries` are read.
     fn read_from(
         &mut self,
         topic: u32,
@@ -355,7 +360,7 @@ impl Node<'_> {
                 }
             };
             let Some(last) = batch.last() else {
-                // Trimmed while it was being read.
+                // An empty result is allowed only if the entries were trimmed during the read.
                 let start = self.managed_ledger(topic).start();
                 if start <= from {
                     return Err(Broken(format!("a read at {from} brought nothing")).into());
@@ -374,7 +379,8 @@ impl Node<'_> {
         self.topics.get_mut(&topic).expect("the topic is open")
     }
 
-    /// Lets one of the things that can go on go on.
+    /// Runs one randomly chosen piece of work: a task, a commit, a compaction step, or the delivery of bookie
+    /// responses.
     fn turn(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
         let choices = self.tasks.len() + 3;
         let choice = rng.random_range(0..choices);
@@ -421,15 +427,15 @@ impl Node<'_> {
             self.turn(rng)?;
             self.alive()?;
             if self.is_idle() && !done(self) {
-                // Only the clock can help.
+                // No work is pending, so only a timer can make progress.
                 self.tick_all(1000)?;
             }
         }
-        self.excuse(|| format!("an answer never comes; open: {:?}", self.open))?;
+        self.excuse(|| format!("a request never completes; pending: {:?}", self.open))?;
         Err(Failed::Stopped)
     }
 
-    /// Everything that was asked is answered on a healthy disk.
+    /// Runs until every request is answered, which must happen on a healthy disk.
     fn settle(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
         self.turn_until(rng, |node| node.open.is_empty() && node.is_idle())?;
         self.count("settled");
@@ -484,7 +490,7 @@ impl Node<'_> {
                 | Effect::Closed { token, result: Ok(()) } => self.answered(topic, token),
                 Effect::CursorCreated { token, result: Ok(id) } => {
                     let Some(Request::CreateCursor { cursor, initial, end }) = self.open.remove(&(topic, token)) else {
-                        return Err(Broken("a cursor is created that nobody asked for".to_owned()).into());
+                        return Err(Broken("a cursor is created without a request".to_owned()).into());
                     };
                     let start = self.managed_ledger(topic).mark_delete(id).unwrap_or(Position::LATEST);
                     if initial == InitialPosition::Earliest && start.entry.0 >= 0 && start != end {
@@ -499,7 +505,7 @@ impl Node<'_> {
                 | Effect::CursorDeleted { token, result: Err(error) }
                 | Effect::CursorCreated { token, result: Err(error) } => {
                     let request = self.open.remove(&(topic, token));
-                    // Deleting a cursor takes its receipts along.
+                    // Deleting a cursor fails its pending receipts.
                     let expected = matches!(request, Some(Request::Ack { .. } | Request::Seek { .. }));
                     if !expected {
                         self.excuse(|| format!("{request:?} failed: {error:?}"))?;
@@ -510,10 +516,10 @@ impl Node<'_> {
                     self.excuse(|| format!("topic {topic} cannot be closed: {error}"))?;
                 }
                 Effect::Fenced { reason } => {
-                    self.excuse(|| format!("topic {topic} is fenced by nobody: {reason}"))?;
+                    self.excuse(|| format!("topic {topic} is fenced without another owner: {reason}"))?;
                 }
                 Effect::Found { .. } | Effect::Scanned { .. } | Effect::Terminated { .. } => {
-                    return Err(Broken(format!("topic {topic} answers what nobody asked: {effect:?}")).into());
+                    return Err(Broken(format!("topic {topic} responds without a request: {effect:?}")).into());
                 }
                 Effect::NewEntries | Effect::WritesInterrupted { .. } | Effect::WritesResumed => {}
             }

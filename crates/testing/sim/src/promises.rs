@@ -1,4 +1,4 @@
-//! What one topic has promised so far, and whether what it shows keeps the promises.
+//! The model of what one topic has acknowledged so far, and the invariants checked against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +9,10 @@ use rand::{RngCore, SeedableRng};
 
 use crate::broken::{Broken, promise};
 
-/// Everything that was asked of one topic and what it answered.
+/// The model of one topic: all requests made to it and their results.
 ///
-/// Adds are named by their number (the token they are sent with), which is also in their payload; so what is found after a crash tells which
-/// add it is.
+/// An add is identified by its number, which is the token that it is sent with and is also in its payload. An entry
+/// found after a crash can therefore be matched to its add.
 #[derive(Clone, Debug)]
 pub struct Promises {
     topic: u32,
@@ -23,7 +23,7 @@ pub struct Promises {
     deleting: bool,
 }
 
-/// An acknowledgement: bits of the messages of one add, and, if cumulative, everything before it.
+/// An acknowledgement of the messages in `bits` of one add and, if it is cumulative, of everything before that add.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AckedBits {
     pub token: u64,
@@ -47,19 +47,20 @@ struct Add {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// May be there or not: not answered, or answered with "outcome unknown".
+    /// The entry may or may not exist: the add has no response yet, or its outcome is unknown.
     Unknown,
-    /// Confirmed, or seen by a reader after a crash: there for ever, at this position, until every cursor acknowledged it.
+    /// The entry was confirmed, or was read after a crash. It must stay at this position until every cursor has
+    /// acknowledged it.
     Present(Position),
-    /// Refused, not seen after a crash, or consumed and trimmed: must never appear.
+    /// The entry was rejected, was missing after a crash, or was consumed and trimmed. It must never appear.
     Absent,
 }
 
-/// What was asked of one cursor. Acknowledged messages are bits by their index in the entry.
+/// The model of one cursor. Acknowledged messages are stored as bits by their index in the entry.
 #[derive(Clone, Debug)]
 struct Cursor {
     state: Existence,
-    /// Adds up to and including this one were before the cursor's start: nothing is promised about them.
+    /// Adds up to and including this one precede the cursor's start, so nothing is guaranteed about them.
     skips_to: Option<u64>,
     asked: BTreeMap<u64, u64>,
     durable: BTreeMap<u64, u64>,
@@ -77,11 +78,11 @@ enum Existence {
 pub struct Seen {
     pub position: Position,
     pub payload: Bytes,
-    /// Of the entry's last message.
+    /// Index of the entry's last message.
     pub index: Option<u64>,
 }
 
-/// A recovered cursor: which messages of which entries it would deliver. Positions not named are acknowledged.
+/// The messages that a recovered cursor would deliver. Positions that are not listed are acknowledged.
 #[derive(Clone, Debug, Default)]
 pub struct SeenCursor {
     /// By position, bits of the messages that would be delivered.
@@ -89,12 +90,12 @@ pub struct SeenCursor {
 }
 
 impl Promises {
-    /// Nothing promised yet.
+    /// Creates an empty model.
     pub fn new(topic: u32) -> Promises {
         Promises { topic, adds: Vec::new(), last_added: None, cursors: BTreeMap::new(), exists: false, deleting: false }
     }
 
-    /// Adds so far.
+    /// Returns the number of adds so far.
     pub fn add_count(&self) -> u64 {
         self.adds.len() as u64
     }
@@ -106,7 +107,8 @@ impl Promises {
         (token, self.payload(token))
     }
 
-    /// Topic, token, then bytes that follow from them, so that any damage shows.
+    /// Returns the payload of an add: topic, token, and pseudo-random bytes derived from them, so that any corruption
+    /// is detected.
     fn payload(&self, token: u64) -> Bytes {
         let len = self.adds[token as usize].len.max(12);
         let mut bytes = vec![0; len];
@@ -116,7 +118,7 @@ impl Promises {
         bytes.into()
     }
 
-    /// The add was confirmed.
+    /// Records that an add was confirmed, and checks its order.
     pub fn added(&mut self, token: u64, position: Position, index: u64) -> Result<(), Broken> {
         let add = &mut self.adds[token as usize];
         promise!(add.outcome == Outcome::Unknown, "add {token} confirmed at {position} after {:?}", add.outcome);
@@ -131,7 +133,7 @@ impl Promises {
         Ok(())
     }
 
-    /// The add failed, and the answer says that it will never be found.
+    /// Records that an add failed with an error that says it was not written.
     pub fn refused(&mut self, token: u64) -> Result<(), Broken> {
         let add = &mut self.adds[token as usize];
         promise!(add.outcome == Outcome::Unknown, "add {token} refused after {:?}", add.outcome);
@@ -139,14 +141,14 @@ impl Promises {
         Ok(())
     }
 
-    /// Creation of a cursor was asked for. `start`: the position before its first entry, as far as is known.
+    /// Records a request to create a cursor. `start` is the position before its first entry, as far as that is known.
     pub fn creating_cursor(&mut self, name: &str, start: Position) {
         let skips_to = self.last_token_at(start);
         let cursor = Cursor { state: Existence::Unknown, skips_to, asked: BTreeMap::new(), durable: BTreeMap::new() };
         self.cursors.insert(name.to_owned(), cursor);
     }
 
-    /// The creation was confirmed; the cursor starts behind this position.
+    /// Records that a cursor was created, and starts after `start`.
     pub fn created_cursor(&mut self, name: &str, start: Position) {
         let before = self.last_token_at(start);
         if let Some(cursor) = self.cursors.get_mut(name) {
@@ -155,18 +157,18 @@ impl Promises {
         }
     }
 
-    /// The last add known to lie at or before this position.
+    /// Returns the last add that is known to be stored at or before this position.
     pub fn last_token_at(&self, position: Position) -> Option<u64> {
         let before = |add: &Add| matches!(add.outcome, Outcome::Present(at) if at <= position);
         self.adds.iter().rposition(before).map(|token| token as u64)
     }
 
-    /// Deletion was asked for.
+    /// Records a request to delete a cursor.
     pub fn deleting_cursor(&mut self, name: &str) {
         self.set_existence(name, Existence::Unknown);
     }
 
-    /// The deletion was confirmed.
+    /// Records that the deletion of a cursor was confirmed.
     pub fn deleted_cursor(&mut self, name: &str) {
         self.set_existence(name, Existence::Gone);
     }
@@ -182,7 +184,7 @@ impl Promises {
         self.adds.iter().position(|add| add.outcome == Outcome::Present(position)).map(|token| token as u64)
     }
 
-    /// Positions and numbers of messages of everything present.
+    /// Returns the position and message count of every entry that must exist.
     pub fn present(&self) -> impl DoubleEndedIterator<Item = (Position, u32)> {
         self.adds.iter().filter_map(|add| match add.outcome {
             Outcome::Present(position) => Some((position, add.messages)),
@@ -190,12 +192,12 @@ impl Promises {
         })
     }
 
-    /// Was asked to acknowledge.
+    /// Records that an acknowledgement was sent.
     pub fn acking(&mut self, cursor: &str, ack: &AckedBits) {
         self.merge(cursor, ack, |cursor| &mut cursor.asked);
     }
 
-    /// The receipt for an acknowledgement came.
+    /// Records the receipt for an acknowledgement.
     pub fn acked(&mut self, cursor: &str, ack: &AckedBits) {
         self.merge(cursor, ack, |cursor| &mut cursor.durable);
     }
@@ -210,7 +212,8 @@ impl Promises {
         }
     }
 
-    /// Was asked to take all acknowledgements back but those up to an entry: until the answer, both states are right.
+    /// Records a request to seek, which revokes all acknowledgements after add `to`. Until the response, both the old
+    /// and the new state are valid.
     pub fn seeking(&mut self, cursor: &str, to: u64) {
         if let Some(cursor) = self.cursors.get_mut(cursor) {
             cursor.durable.clear();
@@ -218,7 +221,7 @@ impl Promises {
         self.acking(cursor, &AckedBits::through(to, self.all_bits(to)));
     }
 
-    /// The answer: exactly the entries up to this one are acknowledged.
+    /// Records that a seek was confirmed, so that exactly the entries up to add `to` are acknowledged.
     pub fn sought(&mut self, cursor: &str, to: u64) {
         if let Some(cursor) = self.cursors.get_mut(cursor) {
             cursor.asked.clear();
@@ -228,18 +231,18 @@ impl Promises {
         self.acked(cursor, &through);
     }
 
-    /// All bits of an add's messages.
+    /// Returns a mask with one bit for each message of an add.
     pub fn all_bits(&self, token: u64) -> u64 {
         (1 << self.adds[token as usize].messages) - 1
     }
 
-    /// Deletion of the whole topic was asked for: cursors go first, one by one.
+    /// Records a request to delete the topic. Its cursors are deleted first, one by one.
     pub fn deleting(&mut self) {
         self.cursors.values_mut().for_each(|cursor| cursor.state = Existence::Unknown);
         self.deleting = true;
     }
 
-    /// The topic is deleted: nothing of it may come back.
+    /// Records that the topic is deleted. None of its data may reappear.
     pub fn deleted(&mut self) {
         self.cursors.values_mut().for_each(|cursor| cursor.state = Existence::Gone);
         self.adds.iter_mut().for_each(|add| add.outcome = Outcome::Absent);
@@ -248,22 +251,23 @@ impl Promises {
         self.deleting = false;
     }
 
-    /// The topic was opened (or created).
+    /// Records that the topic was opened or created.
     pub fn opened(&mut self) {
         self.exists = true;
         self.deleting = false;
     }
 
-    /// The topic is not there.
+    /// Records that the topic was not found, which is allowed only if it did not exist or was being deleted.
     pub fn not_found(&mut self) -> Result<(), Broken> {
         promise!(!self.exists || self.deleting, "topic {} is lost", self.topic);
         self.deleted();
         Ok(())
     }
 
-    /// Compares everything a reader finds in the recovered topic with what was promised. What was open until now is decided by what is seen.
+    /// Compares the entries read from the recovered topic with the model. Adds with an unknown outcome are settled by
+    /// whether they were read.
     ///
-    /// Returns how many confirmed entries have been trimmed since the last time.
+    /// Returns the number of confirmed entries that were trimmed since the previous check.
     pub fn check_entries(&mut self, seen: &[Seen]) -> Result<u64, Broken> {
         let mut trimmed = 0;
         let mut found = BTreeMap::new();
@@ -309,14 +313,15 @@ impl Promises {
 
     fn recognise(&self, entry: &Seen) -> Result<u64, Broken> {
         let position = entry.position;
-        promise!(entry.payload.len() >= 12, "{} bytes at {position}: no add of ours", entry.payload.len());
+        promise!(entry.payload.len() >= 12, "{} bytes at {position}: too short for any add that was sent", entry.payload.len());
         let token = u64::from_be_bytes(entry.payload[4..12].try_into().expect("eight bytes"));
         promise!(token < self.add_count(), "add {token} at {position} was never sent");
         promise!(entry.payload == self.payload(token), "the bytes of add {token} at {position} are not what was sent");
         Ok(token)
     }
 
-    /// A confirmed entry that is not seen must lie before all that is seen, and every cursor must be past it.
+    /// Checks that a missing confirmed entry was trimmed: it must precede all entries read, and every cursor must have
+    /// acknowledged it.
     fn may_be_trimmed(&self, token: u64, position: Position, seen: &[Seen]) -> Result<(), Broken> {
         if let Some(first) = seen.first() {
             promise!(position.ledger < first.position.ledger, "confirmed add {token} at {position} is lost");
@@ -334,8 +339,8 @@ impl Promises {
         Ok(())
     }
 
-    /// Compares the recovered cursors with what was promised. Call after [`Promises::check_entries`]. `is_damaged`: the disk is, and
-    /// with it perhaps what cursors stored: then messages may be repeated, but none skipped.
+    /// Compares the recovered cursors with the model. Call it after [`Model::check_entries`]. With `is_corrupt`, the
+    /// stored cursor state may be corrupt, so messages may be redelivered, but still none may be skipped.
     pub fn check_cursors(
         &mut self,
         seen: &BTreeMap<String, SeenCursor>,
@@ -378,7 +383,7 @@ impl Promises {
                     acked & !asked == 0,
                     "cursor `{name}` skips add {token} at {position}: {asked:b} acknowledged, {acked:b} recovered"
                 );
-                // What recovery showed is on the disk, and stays.
+                // Recovered acknowledgements are on the disk, so they must stay durable.
                 if acked != 0 {
                     cursor.durable.insert(*token, acked);
                 }

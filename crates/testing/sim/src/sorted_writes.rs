@@ -1,3 +1,5 @@
+//! A disk wrapper that makes the order of the metadata store's writes deterministic.
+
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -5,10 +7,11 @@ use std::sync::Arc;
 use disk::{Disk, DiskFile, OpenMode, SyncPoint};
 use parking_lot::Mutex;
 
-/// A disk that hands the writes between two syncs of a file on in the order of their offsets.
+/// A disk that forwards the writes between two fsyncs of a file in the order of their offsets.
 ///
-/// The database under the metadata store writes a commit's pages in the order of a hash table, which is another one in every
-/// run; the same seed would not give the same history. No promise is lost: between syncs the order means nothing.
+/// The metadata store's database writes the pages of a commit in hash table order, which differs in every run, so the
+/// same seed would not give the same history. Sorting weakens no guarantee, because writes between two fsyncs have no
+/// durable order anyway.
 pub(crate) struct SortedWrites(pub(crate) Arc<dyn Disk>);
 
 #[derive(Debug)]
@@ -26,7 +29,7 @@ impl SortedWrites {
 impl SortedFile {
     fn flush(&self) -> io::Result<()> {
         let mut writes = std::mem::take(&mut *self.held_back.lock());
-        writes.sort_by_key(|(offset, _)| *offset); // Stable: two writes of one place keep their order.
+        writes.sort_by_key(|(offset, _)| *offset); // The sort is stable, so two writes to one offset keep their order.
         writes.iter().try_for_each(|(offset, bytes)| self.file.write_all_at(bytes, *offset))
     }
 }

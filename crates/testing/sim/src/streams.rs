@@ -1,9 +1,12 @@
+//! Independent random streams derived from the seed of a history.
+
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-/// A stream of randomness of its own for one consumer, so that one more draw here does not change what happens there.
+/// Returns the random stream with this name. Each user has its own stream, so that an additional draw in one does not
+/// change the others. The name is part of the seed: changing it changes every history.
 pub(crate) fn stream(seed: u64, name: impl Hash) -> SmallRng {
     let mut hasher = DefaultHasher::new();
     (seed, name).hash(&mut hasher);

@@ -1,4 +1,4 @@
-//! Plays brokers with their topics on whole clusters.
+//! Runs simulated clusters with brokers and their topics.
 
 use sim::cluster::Survey;
 use sim::cluster::brokers::{Plan, Planted, explore, play};
@@ -26,7 +26,7 @@ fn planted_mistakes_are_found() {
     for planted in Planted::ALL {
         let fails = |seed| play(&Plan::draw(seed).with(Some(planted)), false).0.err();
         let found = (0..300).find_map(|seed| Some((seed, fails(seed)?)));
-        let (seed, broken) = found.unwrap_or_else(|| panic!("nobody notices {planted:?}"));
+        let (seed, broken) = found.unwrap_or_else(|| panic!("no history detects {planted:?}"));
         println!("{planted:?}: seed {seed}: {broken}");
     }
 }

@@ -1,4 +1,4 @@
-//! Plays whole clusters, and makes mistakes that must show.
+//! Runs simulated BookKeeper clusters, and checks that injected bugs are detected.
 
 use sim::cluster::{Plan, Planted, Survey, explore, play};
 
@@ -12,14 +12,14 @@ fn promises_are_kept_whatever_breaks() {
     assert_eq!(survey.missing(), Vec::<&str>::new(), "never happened");
 }
 
-/// `cargo xtask sim --mistakes` looks for the others, too, which show once in thousands of histories.
+/// `cargo xtask sim --mistakes` also covers the remaining bugs, which show up once in thousands of histories.
 #[test]
 fn planted_mistakes_are_found() {
     let soon = Planted::ALL.into_iter().filter(|planted| planted.shows_soon());
     for planted in soon {
         let fails = |seed| play(&Plan { planted: Some(planted), ..Plan::draw(seed) }, false).0.err();
         let found = (0..1_000).find_map(|seed| Some((seed, fails(seed)?)));
-        let (seed, broken) = found.unwrap_or_else(|| panic!("nobody notices {planted:?}"));
+        let (seed, broken) = found.unwrap_or_else(|| panic!("no history detects {planted:?}"));
         println!("{planted:?}: seed {seed}: {broken}");
     }
 }

@@ -1,4 +1,4 @@
-//! Cuts the metadata store's histories at every write, and leaves out each of its syncs in turn.
+//! Crashes the metadata store at every disk operation, and omits each of its fsyncs in turn.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ fn promises_are_kept_wherever_the_history_is_cut() {
             .unwrap_or_else(|violation| panic!("{}", sim::tell::<MetadataHistory>(violation)));
     }
     println!("metadata: {} played, {} cuts, {:?}", tally.histories, tally.cuts, tally.counts);
-    // A new sync point of the store belongs into its list, which the test of missing syncs goes through.
+    // A new sync point of the store must be added to its list, which `every_sync_is_needed` iterates over.
     let hit: BTreeSet<SyncPoint> = tally.syncs.keys().copied().collect();
     assert_eq!(hit, BTreeSet::from(sync_points::ALL));
     assert!(tally.counts.len() == 4 && tally.counts.values().all(|&times| times > 0), "{:?}", tally.counts);

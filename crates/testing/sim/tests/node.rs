@@ -1,5 +1,5 @@
-//! Cuts whole nodes' histories at every write, lets disks fail and run full, and leaves out each sync of the log in turn.
-//! (Those of the metadata store are left out in `metadata.rs`.)
+//! Crashes a whole node at every disk operation, injects disk failures and full disks, and omits each fsync of the log
+//! in turn. `metadata.rs` does the latter for the metadata store.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use disk::SyncPoint;
 use disk::simulated::Fault;
 use sim::{CopiedHistory, NodeHistory, Plan, Played, Tally, Violation, cut_everywhere, find_missing_sync, play, tell};
 
-/// Everything that has to happen in the histories, or they prove nothing.
+/// The events that must all happen in the histories for the test to be meaningful.
 const INTERESTING: [&str; 16] = [
     "acked",
     "add refused",
@@ -55,7 +55,7 @@ fn promises_are_kept_in_long_histories() {
     );
     let happened: BTreeSet<&str> = tally.counts.keys().copied().collect();
     assert_eq!(happened, BTreeSet::from(INTERESTING));
-    // A new sync point of the product belongs into the list of its crate, which the tests of missing syncs go through.
+    // A new sync point must be added to its crate's list, which the tests of omitted fsyncs iterate over.
     let known: BTreeSet<SyncPoint> = bookie::SYNC_POINTS.into_iter().chain(metadata::sync_points::ALL).collect();
     let hit: BTreeSet<SyncPoint> = tally.syncs.keys().copied().collect();
     assert!(hit.is_subset(&known), "not in a list: {:?}", hit.difference(&known));
@@ -73,7 +73,7 @@ fn promises_are_kept_when_an_operation_fails() {
     assert!(failed > 0);
 }
 
-/// Each of them once lost something.
+/// Regression test: each of these plans once exposed a data loss.
 #[test]
 fn promises_are_kept_in_histories_that_broke_them_before() {
     let cut = |seed, steps, cut| Plan { seed, steps, cut: Some(cut), ..Plan::default() };
@@ -95,7 +95,8 @@ fn promises_are_kept_in_histories_that_broke_them_before() {
 fn promises_are_kept_when_the_disk_is_full() {
     let mut tally = Tally::default();
     for seed in 3000..3120 {
-        // What bookie and metadata store keep free, an empty metadata store, and little more.
+        // The capacity covers the free-space reserves of the bookie and the metadata store, an empty metadata store,
+        // and little more.
         let capacity = Some(9_800_000 + (seed % 20) * 60_000);
         tally.add(&kept(play::<NodeHistory>(Plan { seed, steps: 120, capacity, ..Plan::default() })));
     }
@@ -121,13 +122,14 @@ fn damage_is_noticed_and_never_served() {
         let plan = Plan { seed, steps: 100, flips: 1 + (seed % 3) as u32, ..Plan::default() };
         tally.add(&kept(play::<NodeHistory>(plan)));
     }
-    println!("damage: {:?}", tally.counts);
+    println!("corruption: {:?}", tally.counts);
     assert!(tally.counts["damage found"] > 0);
 }
 
 #[test]
 fn every_sync_of_the_log_is_needed() {
-    // Without that one a deleted ledger may come back, which no topic asks for: `bookie`'s own histories notice it.
+    // Without `SYNC_SORTED_GONE` a deleted ledger may reappear, which no topic would notice. The `bookie` crate's own
+    // tests cover it.
     for point in bookie::SYNC_POINTS.into_iter().filter(|point| *point != bookie::SYNC_SORTED_GONE) {
         let violation = find_missing_sync::<NodeHistory>(point, 80, 0..200, 20);
         let violation = violation.unwrap_or_else(|| panic!("nothing is lost without {point:?}"));

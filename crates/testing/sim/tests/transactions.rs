@@ -1,7 +1,8 @@
-//! A coordinator, two topics and a subscription play whole transactions, while all of them crash or change their owner and
-//! what they tell each other is lost, late or comes twice. Whoever reads sees all of a transaction or nothing of it.
+//! Simulates whole transactions between a coordinator, two topics and a subscription. All of them crash or change their
+//! owner, and their messages are lost, delayed or duplicated. A reader must see either all of a transaction or none of
+//! it.
 //!
-//! One seed fixes everything: a failing one is a number to put into [`play`].
+//! One seed determines everything, so a failure is reproduced by passing its seed to [`play`].
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,15 +16,15 @@ use transactions::{Buffer, Coordinator, Outcome, PendingAcks, Position, TxnId};
 
 const TOPICS: usize = 2;
 const TTL_MS: u64 = 20_000;
-/// Of every fifth transaction: it times out while its client is at work.
+/// Timeout of every fifth transaction, which makes it expire while its client is still working.
 const SHORT_TTL_MS: u64 = 1000;
 
-/// What a shell could do wrong. The plays have to find each.
+/// Bugs that a driver could have. The simulation must detect each of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mistake {
-    /// The coordinator hears that a record is written as soon as it is on its way.
+    /// The coordinator is told that a record is durable as soon as it is sent.
     CommitBeforeDurable,
-    /// The subscription is never told of an end.
+    /// The subscription is never notified of the end of a transaction.
     EndNotToldToAll,
     /// A topic aborts by its own clock, whatever the coordinator has decided.
     TimeOutBesideCommit,
@@ -31,7 +32,7 @@ enum Mistake {
     AcksNotRecovered,
 }
 
-/// xorshift: enough to choose what happens next.
+/// A xorshift random generator, which is good enough for choosing the next event.
 struct Dice(u64);
 
 impl Dice {
@@ -47,7 +48,7 @@ impl Dice {
     }
 }
 
-/// A durable log, and what is on its way to it.
+/// A durable log and the writes in flight to it.
 struct Log<R> {
     entries: Vec<R>,
     under_way: VecDeque<R>,
@@ -66,7 +67,7 @@ impl<R: Clone> Log<R> {
         Some((Position::new(0, self.entries.len() as i64 - 1), entry))
     }
 
-    /// Some of what is on its way arrives, and nobody hears of it.
+    /// Simulates a crash, in which some of the writes in flight become durable without being confirmed.
     fn crash(&mut self, dice: &mut Dice) {
         for _ in 0..dice.below(self.under_way.len() + 1) {
             self.write_one();
@@ -83,7 +84,7 @@ impl<R: Clone> Log<R> {
 struct Topic {
     buffer: Buffer,
     log: Log<Role>,
-    /// Coordinators that wait for a marker.
+    /// The coordinator's commands that are waiting for their marker to be written.
     asked: Vec<Told>,
 }
 
@@ -92,7 +93,7 @@ struct Subscription {
     acks: PendingAcks,
     log: Log<pending_acks::Record>,
     asked: Vec<Told>,
-    /// Entries that are acknowledged, and by whom.
+    /// The acknowledged entries, with the transaction that acknowledged each.
     cursor: BTreeMap<i64, TxnId>,
     next_entry: i64,
 }
@@ -119,9 +120,9 @@ struct Told {
 struct Client {
     id: Option<TxnId>,
     joined: BTreeSet<Participant>,
-    /// On its way: it does not commit before it knows what became of it.
+    /// Number of sends and acknowledgements in flight. The client does not end the transaction until they are answered.
     open_calls: usize,
-    /// Something failed: it can only abort.
+    /// Set after a failure, when the client can only abort.
     is_spoilt: bool,
     has_ended: bool,
     messages: [usize; TOPICS],
@@ -133,12 +134,12 @@ struct World {
     dice: Dice,
     now_ms: u64,
     coordinator: Coordinator,
-    /// Its broker has lost the log to another one, and has not heard of it.
+    /// A previous coordinator whose broker has lost the log to another broker and does not know it yet.
     former: Option<Coordinator>,
     log: Log<Record>,
     topics: [Topic; TOPICS],
     subscription: Subscription,
-    /// Commands and answers between the coordinator and the others.
+    /// Commands in flight from the coordinator to the participants. `answers` holds their responses.
     commands: Vec<Told>,
     answers: Vec<(TxnId, Participant, bool)>,
     clients: BTreeMap<u64, Client>,
@@ -182,7 +183,7 @@ impl World {
                 }
                 Effect::Write(record) => self.log.under_way.push_back(record),
                 Effect::Tell { id, participant, outcome, oldest } => {
-                    assert_eq!(self.decided(id), Some(outcome), "{id} is told before it is durable");
+                    assert_eq!(self.decided(id), Some(outcome), "the end of {id} is sent before it is durable");
                     self.commands.push(Told { id, participant, outcome, oldest });
                 }
                 Effect::Answer { request, result } => self.answer(request, result),
@@ -211,14 +212,15 @@ impl World {
             }
             (Request::Join { participants, .. }, Ok(_)) => client.joined.extend(participants),
             (Request::End { outcome, .. }, Ok(id)) => {
-                assert_eq!(self.decided(id), Some(outcome), "the client hears of another end of {id}");
+                assert_eq!(self.decided(id), Some(outcome), "the client receives a different outcome for {id}");
                 self.check_end(number, outcome);
             }
             (_, Err(_)) => client.is_spoilt = true,
         }
     }
 
-    /// Everything that the client was promised is there, or nothing.
+    /// Checks that all of the client's confirmed sends and acknowledgements took effect if it committed, and none if it
+    /// aborted.
     fn check_end(&self, number: u64, outcome: Outcome) {
         let client = &self.clients[&number];
         let Some(id) = client.id else { return };
@@ -240,7 +242,7 @@ impl World {
         }
     }
 
-    /// What a reader gets of the topic.
+    /// Returns the transaction id of each message that a reader of the topic sees.
     fn seen(&self, index: usize) -> impl Iterator<Item = TxnId> {
         let Topic { buffer, log, .. } = &self.topics[index];
         let end = buffer.first_open().map_or(log.entries.len(), |first| first.entry as usize);
@@ -318,7 +320,7 @@ impl World {
         self.abort_forsaken(index);
     }
 
-    /// As a topic does by itself.
+    /// Aborts the transactions that the coordinator no longer tracks, as a topic does by itself.
     fn abort_forsaken(&mut self, index: usize) {
         let topic = &mut self.topics[index];
         while let Some(id) = topic.buffer.forsaken() {
@@ -440,7 +442,7 @@ impl World {
         }
     }
 
-    /// The client does not know what became of something.
+    /// Fails one of the client's calls with an unknown outcome, so that it must abort.
     fn spoil(&mut self, id: TxnId) {
         if let Some(client) = self.client_of(id) {
             client.open_calls -= 1;
@@ -500,7 +502,8 @@ impl World {
         }
     }
 
-    /// It times transactions out and tells ends again; its log is fenced, and no answer reaches it.
+    /// Lets the previous coordinator keep timing out transactions and resending their ends. Its log is fenced, and no
+    /// response reaches it.
     fn former_goes_on(&mut self) {
         let Some(former) = &mut self.former else { return };
         let mut effects = Vec::new();
@@ -515,7 +518,8 @@ impl World {
         self.perform(effects);
     }
 
-    /// As a broker does now and then, for what came too late for its end.
+    /// Sends the coordinator's low watermark to the participants, as a broker does periodically, to abort work that
+    /// arrived after its transaction ended.
     fn tell_oldest(&mut self) {
         let oldest = self.coordinator.oldest();
         for index in 0..TOPICS {
@@ -549,7 +553,7 @@ impl World {
         }
     }
 
-    /// Everybody is well again, and time passes until all is over.
+    /// Runs without faults until all transactions have ended.
     fn heal(&mut self) {
         for _ in 0..2000 {
             self.tell_oldest();
@@ -577,7 +581,7 @@ impl World {
     }
 }
 
-/// Returns how many transactions were committed and aborted with something in them.
+/// Runs one history, and returns the numbers of non-empty transactions that were committed and aborted.
 fn play(seed: u64, mistake: Option<Mistake>) -> (usize, usize) {
     println!("seed {seed}");
     let mut world = World {
@@ -630,7 +634,7 @@ fn all_or_nothing() {
 #[test]
 fn planted_mistakes_are_found() {
     for (mistake, finding) in [
-        (Mistake::CommitBeforeDurable, "is told before it is durable"),
+        (Mistake::CommitBeforeDurable, "is sent before it is durable"),
         (Mistake::EndNotToldToAll, "ended, entry"),
         (Mistake::TimeOutBesideCommit, "has another end"),
         (Mistake::AcksNotRecovered, "ended, entry"),

@@ -1,5 +1,5 @@
-//! A world for managed ledgers without threads or a runtime: one bookie in memory whose answers come when the test says
-//! so, a metadata store that forgets to answer, and an executor that polls once.
+//! Test fixture for managed ledgers that needs no threads or runtime: an in-memory bookie that responds when the test
+//! decides, a metadata store that loses responses, and an executor that polls once.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -46,7 +46,7 @@ struct Stored {
     fenced: HashSet<LedgerId>,
     damaged: HashSet<(LedgerId, EntryId)>,
     explicit_lacs: Vec<EntryId>,
-    /// As on a full disk.
+    /// Whether adds are rejected, as on a full disk.
     is_read_only: bool,
 }
 
@@ -59,10 +59,10 @@ impl MemoryBookie {
         self.state.lock().entries.remove(&(ledger, entry));
     }
 
-    /// It was there, and that is all that is known.
+    /// Corrupts an entry, so that the bookie knows that it existed but cannot return it.
     pub(crate) fn damage(&self, ledger: LedgerId, entry: EntryId) {
         let mut stored = self.state.lock();
-        stored.entries.remove(&(ledger, entry)).expect("only what is there can be damaged");
+        stored.entries.remove(&(ledger, entry)).expect("only an existing entry can be corrupted");
         stored.damaged.insert((ledger, entry));
     }
 
@@ -145,11 +145,11 @@ impl BookieAccess for MemoryBookie {
     }
 }
 
-/// A store of which some writes have an unknown outcome.
+/// A metadata store in which some writes have an unknown outcome.
 pub(crate) struct ForgetfulStore {
     pub(crate) inner: MemoryStore,
     rng: Mutex<StdRng>,
-    /// In a thousand.
+    /// Number of writes per thousand whose outcome is unknown.
     pub(crate) forgets: Mutex<u32>,
 }
 
@@ -222,7 +222,7 @@ impl MetadataStore for ForgetfulStore {
     }
 }
 
-/// Everything that survives a crash.
+/// The bookie, metadata store and clock of a test: everything that survives a crash of the managed ledger.
 pub(crate) struct World {
     pub(crate) bookie: Arc<MemoryBookie>,
     pub(crate) store: Arc<ForgetfulStore>,
@@ -237,7 +237,7 @@ impl World {
         World::with_bookies(1, seed, config)
     }
 
-    /// So many names of one bookie.
+    /// Creates a fixture whose one bookie is registered under `count` different ids.
     pub(crate) fn with_bookies(count: usize, seed: u64, config: ManagedLedgerConfig) -> World {
         let bookie = Arc::new(MemoryBookie::default());
         let store = Arc::new(ForgetfulStore {
@@ -266,7 +266,7 @@ impl World {
         }
     }
 
-    #[expect(clippy::result_large_err, reason = "rare")]
+    #[expect(clippy::result_large_err, reason = "opening rarely fails")]
     pub(crate) fn try_open(&self) -> Result<ManagedLedger, OpenError> {
         let options =
             OpenOptions { owner: 7, create_if_missing: true, config: None, properties: vec![], now: self.now };
@@ -277,7 +277,7 @@ impl World {
         self.try_open().unwrap()
     }
 
-    /// A closed ledger with these entries, as another broker would leave it.
+    /// Writes a closed ledger with these entries, as another broker would leave it.
     pub(crate) fn write_ledger(&self, entries: &[Vec<u8>]) -> LedgerId {
         let mut writer = block_on(self.context.ledgers.create(vec![])).unwrap().writer;
         let (mut effects, mut length) = (Vec::new(), 0);
@@ -296,7 +296,7 @@ impl World {
         writer.ledger()
     }
 
-    /// What a reader who knows nothing else of the ledger goes by, without its header.
+    /// Recovers the ledger and returns the payload of its last entry.
     pub(crate) fn last_entry(&self, ledger: LedgerId) -> Bytes {
         let closed = block_on(self.context.ledgers.open_recover(ledger)).unwrap();
         let last = closed.last_confirmed;
@@ -317,12 +317,12 @@ impl World {
     }
 }
 
-/// The shell of one open managed ledger: appends on their way, tasks not yet run.
+/// The test driver of one open managed ledger. It holds the appends in flight and the tasks that have not run yet.
 #[derive(Default)]
 pub(crate) struct Shell {
     pub(crate) appends: VecDeque<AddOp>,
     pub(crate) tasks: Vec<Task>,
-    /// What concerns the test, not the shell.
+    /// The effects that are results for the test rather than work for the driver.
     pub(crate) seen: Vec<Effect>,
 }
 
@@ -346,7 +346,7 @@ impl Shell {
         self.take(&mut out);
     }
 
-    /// The oldest append fails, written or not.
+    /// Fails the oldest append. `written` says whether the bookie stored it nevertheless.
     pub(crate) fn fail_one(&mut self, world: &World, ml: &mut ManagedLedger, written: bool) {
         let Some(op) = self.appends.pop_front() else { return };
         if written {
@@ -366,7 +366,7 @@ impl Shell {
         self.take(&mut out);
     }
 
-    /// Until nothing is on its way.
+    /// Delivers appends and runs tasks until none is pending.
     pub(crate) fn settle(&mut self, world: &mut World, ml: &mut ManagedLedger) {
         for _ in 0..1000 {
             if !self.appends.is_empty() {
@@ -391,7 +391,7 @@ impl Shell {
         self.take(&mut out);
     }
 
-    /// A batch of two messages, with its client's metadata.
+    /// Adds a batch of two messages with client metadata.
     pub(crate) fn add_published(&mut self, world: &World, ml: &mut ManagedLedger, token: u64, publish_time: u64) {
         let metadata = MessageMetadata {
             producer_name: "p".to_owned(),

@@ -1,4 +1,4 @@
-//! Time, and what will happen when.
+//! Virtual time and the queue of scheduled events.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -12,49 +12,49 @@ use tokio::sync::oneshot;
 use super::brokers::Traffic;
 use super::network::{Request, Route, Subject};
 
-/// Time since the history began. Only the agenda moves it on.
+/// Virtual time since the start of the history. Only the event queue advances it.
 pub(super) type Moment = Duration;
 
-/// Something that happens at a moment. Events of one moment happen in the order in which they were planned.
+/// A scheduled event. Events with the same time are processed in the order in which they were scheduled.
 pub(super) enum Event {
-    /// A step of the workload begins: its place in the plan.
+    /// The workload step with this index in the plan begins.
     Step(usize),
-    /// A fault of the plan.
+    /// The fault with this index in the plan begins.
     Fault(usize),
     FaultEnds(usize),
-    /// A request gets to a bookie, over a connection of that number.
+    /// A request arrives at a bookie over the connection with this number.
     Request {
         route: Route,
         connection: u32,
         about: Subject,
         request: Box<Request>,
     },
-    /// An answer gets to a client.
+    /// A response arrives at a client.
     Answer {
         route: Route,
         deliver: Box<dyn FnOnce() + Send>,
     },
-    /// The client gives up what has waited too long.
+    /// The client's overdue requests on this route time out.
     Deadline(Route),
-    /// The client finds its connection broken.
+    /// The client notices that its connection is broken.
     Broken(Route),
-    /// A bookie's disk is done with a commit of the life of that number.
+    /// A bookie's disk completes a commit that this incarnation of the bookie started.
     Committed {
         bookie: usize,
         life: u32,
     },
-    /// The end of a pause, or of a call to the metadata store.
+    /// A client's sleep ends, such as the delay of a call to the metadata store.
     Alarm {
         client: usize,
         wake: oneshot::Sender<()>,
     },
-    /// A write to the metadata store takes effect long after its writer gave it up.
+    /// A write to the metadata store takes effect long after its caller timed out.
     LateWrite(Box<dyn FnOnce() + Send>),
-    /// Between brokers and those who use their topics.
+    /// An event between a broker and a producer or consumer.
     Traffic(Traffic),
 }
 
-/// Clones see the same agenda.
+/// The virtual clock and the scheduled events. Clones share the same queue.
 #[derive(Clone, Default)]
 pub(super) struct Agenda(Arc<Mutex<State>>);
 
@@ -87,7 +87,8 @@ impl Agenda {
         self.at(self.now() + delay, event);
     }
 
-    /// The next event, unless it lies behind `until`; time moves on to it, or to `until`.
+    /// Advances time to the next event and returns it. If there is none up to `until`, advances to `until` and returns
+    /// `None`.
     pub(super) fn next(&self, until: Moment) -> Option<Event> {
         let mut state = self.0.lock();
         if state.items.peek().is_none_or(|item| item.at > until) {
@@ -99,23 +100,23 @@ impl Agenda {
         Some(item.event)
     }
 
-    /// Nothing will happen any more.
+    /// Drops all scheduled events.
     pub(super) fn clear(&self) {
         let items = std::mem::take(&mut self.0.lock().items);
         drop(items);
     }
 
-    /// Lets a client wait.
+    /// Makes a client sleep for `time` of virtual time.
     pub(super) async fn pause(&self, client: usize, time: Duration) {
         let (wake, alarm) = oneshot::channel();
         self.after(time, Event::Alarm { client, wake });
-        // Nobody wakes it when the history is over; nor does anybody go on with it.
+        // The sender is dropped only when the history is over, and the task is not polled after that.
         let _ = alarm.await;
     }
 }
 
 impl Event {
-    /// The client whose process this needs; while it is stopped, it waits.
+    /// Returns the client whose process handles the event. The event is postponed while that process is paused.
     pub(super) fn client(&self) -> Option<usize> {
         match self {
             Event::Answer { route, .. } | Event::Deadline(route) | Event::Broken(route) => Some(route.client),
@@ -131,7 +132,7 @@ impl Event {
     }
 }
 
-/// For the trace of a history: what happened, without its bytes.
+/// Hashes the kind and addresses of an event, but not its payload, for the trace of a history.
 impl Hash for Event {
     fn hash<H: Hasher>(&self, state: &mut H) {
         std::mem::discriminant(self).hash(state);
@@ -147,7 +148,7 @@ impl Hash for Event {
     }
 }
 
-/// The earliest is the greatest, as the heap wants it.
+/// The order is reversed, because `BinaryHeap` returns the greatest item first.
 impl Ord for Item {
     fn cmp(&self, other: &Item) -> Ordering {
         (other.at, other.number).cmp(&(self.at, self.number))

@@ -1,11 +1,11 @@
-//! What goes wrong with bookies and the ways to them, and its end.
+//! Injects and heals the faults of bookies and of the network routes to them.
 
 use super::machine::{Crash, Machine};
 use super::network::{Direction, Network, Route};
 use super::plan::{Cut, Fault, PlannedFault};
 use crate::broken::Broken;
 
-/// Breaks it; does nothing for what befalls clients.
+/// Injects a bookie or network fault. Client faults are ignored.
 pub(super) fn break_around(planned: &PlannedFault, machines: &mut [Machine], network: &Network) {
     let until = planned.at + planned.lasts;
     match &planned.fault {
@@ -33,15 +33,15 @@ pub(super) fn break_around(planned: &PlannedFault, machines: &mut [Machine], net
     }
 }
 
-/// Mends what does not end by itself.
+/// Heals a bookie fault that does not end by itself.
 pub(super) fn mend_around(fault: &Fault, machines: &mut [Machine]) -> Result<(), Broken> {
     match fault {
         Fault::Crash { bookie, crash } => {
             if let Crash::PowerLoss { .. } = crash {
-                // If its disk had too little to do until now.
+                // The disk may not have reached the operation at which it was to lose power.
                 machines[*bookie].crash(Crash::PowerLoss { after: 0 });
             }
-            // Does nothing if it is lost.
+            // This does nothing if the machine is permanently lost.
             machines[*bookie].start()
         }
         Fault::DiskIsFull { bookie } => {

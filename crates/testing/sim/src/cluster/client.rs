@@ -1,4 +1,4 @@
-//! A process that uses ledgers.
+//! A simulated process that uses the BookKeeper client.
 
 use std::sync::Arc;
 
@@ -23,18 +23,18 @@ pub(super) struct Client {
     pub(super) store: Arc<Store>,
     network: Network,
     bookies: usize,
-    /// For reads: it remembers where ledgers lie.
+    /// The BookKeeper client for reads. It caches ledger metadata.
     pub(super) ledgers: Arc<Ledgers>,
-    /// The same for recoveries, which may be misled.
+    /// The BookKeeper client for recoveries, which may have an injected bug.
     pub(super) recovering: Arc<Ledgers>,
-    /// The process stands still until then.
+    /// The process is paused until this time.
     pub(super) stopped_until: Moment,
     pub(super) is_alive: bool,
     rng: StdRng,
 }
 
 impl Client {
-    /// `life`: of how many processes in this place this is.
+    /// Starts a process for client `number`. `incarnation` is the number of its earlier processes.
     pub(super) fn start(
         plan: &Plan,
         (number, life): (usize, u32),
@@ -44,7 +44,7 @@ impl Client {
     ) -> Client {
         let mut rng = StdRng::seed_from_u64(stream(plan.seed, ("client", number, life)).random());
         let store = Arc::new(Store::new(plan, (number, life), scene.clone(), session));
-        let one = Quorums::new(1, 1, 1).expect("one of one of one");
+        let one = Quorums::new(1, 1, 1).expect("1/1/1 are valid quorums");
         let (network, bookies) = (network.clone(), plan.bookies);
         let all: Vec<usize> = (0..bookies).collect();
         let ledgers = |planted, rng: &mut StdRng| ledgers(&store, &network, number, &all, (one, planted), rng);
@@ -63,13 +63,14 @@ impl Client {
         }
     }
 
-    /// For auto-recovery: the ways to all bookies, and a generator to choose among them.
+    /// Returns connections to all bookies, and a random generator to choose among them, for auto-recovery.
     pub(super) fn ways(&mut self) -> (Ways, StdRng) {
         let all = (0..self.bookies).map(|bookie| (bookie_id(bookie), way(&self.network, self.number, bookie)));
         (Ways(all.collect()), StdRng::seed_from_u64(self.rng.random()))
     }
 
-    /// For creating ledgers with these quorums, on bookies that are drawn. `planted`: misleads recoveries.
+    /// Returns a BookKeeper client that creates ledgers with these quorums on random bookies. `injected_bug` affects
+    /// its recoveries.
     pub(super) fn ledgers_with(&mut self, quorums: Quorums, planted: Option<Planted>) -> Arc<Ledgers> {
         let mut order: Vec<usize> = (0..self.bookies).collect();
         order.shuffle(&mut self.rng);
@@ -101,7 +102,7 @@ fn ledgers(
         }
     };
     let bookies = order.iter().map(|bookie| (bookie_id(*bookie), way(*bookie))).collect();
-    // Some ledgers are written in this way, others in that.
+    // Only some of the clients delay ensemble changes, so that both modes are tested.
     let config =
         LedgersConfig { quorums, delays_ensemble_changes: order[0].is_multiple_of(2), ..LedgersConfig::default() };
     Arc::new(Ledgers::new(store.clone(), bookies, config, StdRng::seed_from_u64(rng.random())))

@@ -1,4 +1,4 @@
-//! Draws the plan of a seed.
+//! Generates a random cluster plan from a seed.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use super::plan::{Cut, Fault, Plan, PlannedFault, QuorumSizes, Step, Work};
 use super::weather::Weather;
 use crate::streams::stream;
 
-/// The time in which steps and faults begin.
+/// Length of the period in which steps and faults begin.
 const SPAN_MS: u64 = 3_000;
 
 const QUORUMS: [QuorumSizes; 10] =
     [(1, 1, 1), (2, 2, 1), (2, 2, 2), (3, 2, 2), (3, 3, 2), (3, 3, 2), (3, 3, 3), (4, 3, 2), (5, 3, 2), (5, 5, 3)];
 
 impl Plan {
-    /// The history of a seed.
+    /// Generates the plan for a seed.
     pub fn draw(seed: u64) -> Plan {
         let mut shape = stream(seed, "shape");
         let (clients, bookies) = (shape.random_range(2..=4), shape.random_range(3..=6));
@@ -30,7 +30,8 @@ impl Plan {
             patience: Duration::from_millis(*[30, 100, 400].choose(&mut shape).expect("a choice")),
         };
         let moments: Vec<Duration> = (0..shape.random_range(1..=3)).map(|_| ms(300..SPAN_MS, &mut shape)).collect();
-        // Then each entry has to be on two bookies at least, and there has to be one that can take over.
+        // If a bookie is lost permanently, each entry must be on at least two bookies, and a replacement bookie must
+        // exist.
         let is_one_lost = bookies > 3 && shape.random_bool(0.15);
         let mut quorums: Vec<QuorumSizes> = QUORUMS.to_vec();
         quorums.retain(
@@ -50,7 +51,8 @@ fn ms(range: std::ops::Range<u64>, rng: &mut SmallRng) -> Duration {
     Duration::from_micros(rng.random_range(range.start * 1_000..range.end * 1_000))
 }
 
-/// Close to one of the moments at which much happens at once: mistakes hide where one trouble meets another.
+/// Picks a time that is usually just after one of `moments`, because bugs hide where several faults and operations
+/// coincide.
 fn near(moments: &[Duration], rng: &mut SmallRng) -> Duration {
     let moment = *moments.choose(rng).expect("there is at least one");
     match rng.random_range(0..4) {
@@ -77,7 +79,7 @@ fn draw_steps(rng: &mut SmallRng, moments: &[Duration], clients: usize, quorums:
         }
         match rng.random_range(0..10) {
             0..2 => step(at, Work::Close { ledger }),
-            // Somebody takes over, while the writer writes or thinks it does.
+            // Another client recovers the ledger while its writer is active or still assumes that it is.
             2..9 => {
                 let taken_over = near(moments, rng).max(began);
                 let client = (owner + rng.random_range(1..clients)) % clients;
@@ -90,7 +92,7 @@ fn draw_steps(rng: &mut SmallRng, moments: &[Duration], clients: usize, quorums:
                     step(at, Work::Close { ledger });
                 }
             }
-            // It stays open until the end.
+            // The ledger stays open until the end of the plan.
             _ => {}
         }
         for _ in 0..rng.random_range(0..4) {
@@ -110,7 +112,8 @@ fn draw_steps(rng: &mut SmallRng, moments: &[Duration], clients: usize, quorums:
 
 fn draw_faults(rng: &mut SmallRng, moments: &[Duration], clients: usize, bookies: usize) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
-    // Each kind is on or off: what happens always hides what happens with it only now and then.
+    // Each kind of fault is enabled only in some histories, because a fault that is always present can mask bugs in
+    // other combinations.
     for kind in 0..10 {
         let times = if rng.random_bool(0.35) { rng.random_range(1..=4) } else { 0 };
         for _ in 0..times {
@@ -139,7 +142,7 @@ fn draw_faults(rng: &mut SmallRng, moments: &[Duration], clients: usize, bookies
     faults
 }
 
-/// At least one of them.
+/// Picks a random non-empty subset of `0..count`.
 fn some_of(count: usize, rng: &mut SmallRng) -> Vec<usize> {
     let one = rng.random_range(0..count);
     (0..count).filter(|number| *number == one || rng.random_bool(0.3)).collect()

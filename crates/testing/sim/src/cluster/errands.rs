@@ -1,4 +1,4 @@
-//! What clients do that takes its time: slow operations of [`Ledgers`], and what their results have to be.
+//! The slow operations of [`Ledgers`] as simulated clients run them, with retries and checks of their results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,22 +9,22 @@ use ledger::{Chain, LedgerError, LedgerHandle, Ledgers, NewLedger};
 use super::scene::Scene;
 use crate::broken::Broken;
 
-/// One client on its errand.
+/// The client and the retry settings for one operation.
 #[derive(Clone)]
 pub(super) struct Errand {
     pub(super) scene: Scene,
     pub(super) client: usize,
     pub(super) ledgers: Arc<Ledgers>,
-    /// How often it tries before it gives up.
+    /// Maximum number of attempts.
     pub(super) tries: u32,
-    /// Nothing is broken any more: giving up breaks a promise.
+    /// Set once all faults are healed. Running out of attempts then violates an invariant.
     pub(super) must_succeed: bool,
 }
 
-/// Between tries.
+/// Delay between attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(20);
 
-/// What one answer of a read may hold at most, in bytes.
+/// Maximum size of one read response, in bytes.
 const READ_BYTES: usize = 4_000;
 
 impl Errand {
@@ -38,7 +38,7 @@ impl Errand {
         None
     }
 
-    /// Writes into the metadata where the ledger ends, as its writer wishes.
+    /// Closes the ledger in its metadata at the entry that its writer chose.
     pub(super) async fn close(self, ledger: LedgerId, last_entry: EntryId, length: u64) {
         for _ in 0..self.tries {
             match self.ledgers.close(ledger, last_entry, length).await {
@@ -63,7 +63,7 @@ impl Errand {
         self.gave_up("recovered", ledger);
     }
 
-    /// Reads all that an ordinary reader may see.
+    /// Reads all entries that a non-recovering reader may see.
     pub(super) async fn read(self, ledger: LedgerId) {
         let Some(handle) = self.open(ledger).await else { return };
         let (mut next, mut tries) = (EntryId(0), self.tries);
@@ -122,14 +122,14 @@ impl Errand {
         self.scene.tell(|| format!("client {client} cannot {doing} ledger {ledger}: {}", Chain(error)));
         if error.remedy() == Remedy::GiveUp {
             self.scene
-                .promises(|_| Err::<(), _>(Broken(format!("nobody can {doing} ledger {ledger}: {}", Chain(error)))));
+                .promises(|_| Err::<(), _>(Broken(format!("cannot {doing} ledger {ledger}, and the error is permanent: {}", Chain(error)))));
         }
         self.scene.agenda.pause(client, PAUSE).await;
     }
 
     pub(super) fn gave_up(&self, doing: &str, ledger: LedgerId) {
         if self.must_succeed {
-            let broken = Broken(format!("everything is in order again, but ledger {ledger} cannot be {doing}"));
+            let broken = Broken(format!("all faults are healed, but ledger {ledger} cannot be {doing}"));
             self.scene.promises(|_| Err::<(), _>(broken));
         }
     }

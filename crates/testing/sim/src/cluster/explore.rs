@@ -1,4 +1,4 @@
-//! Many histories, and what they showed together.
+//! Runs the history of a seed, and summarizes the coverage of many histories.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use super::shrink::shrink;
 use crate::broken::Broken;
 use crate::harness::Counts;
 
-/// A history that broke a promise, without what it did not need for that.
+/// A history that violated an invariant, shrunk to what is needed to reproduce that.
 #[derive(Clone, Debug)]
 pub struct Violation<P = Plan> {
     pub seed: u64,
@@ -28,11 +28,11 @@ impl<P: fmt::Debug> fmt::Display for Violation<P> {
     }
 }
 
-/// Plays a history, and tells its story if that is wanted.
+/// A function that runs a plan and, if the flag is set, returns its event log.
 type Play<P> = fn(&P, bool) -> (Result<Outcome, Broken>, Vec<String>);
 
 impl<P: Clone> Violation<P> {
-    /// Plays what is left of a history that fails, to tell its story.
+    /// Runs a shrunk, failing plan again to record its event log.
     pub(super) fn tell(seed: u64, plan: P, play: Play<P>) -> Box<Violation<P>> {
         let (played, story) = play(&plan, true);
         let broken = played.err().unwrap_or_else(|| Broken("the same plan does not fail again".to_owned()));
@@ -40,28 +40,30 @@ impl<P: Clone> Violation<P> {
     }
 }
 
-/// What many histories showed together.
+/// Coverage summary of many histories: how often each interesting event happened.
 #[derive(Clone, Debug)]
 pub struct Survey {
-    /// A history counts in which one of these happened.
+    /// A history counts as useful if one of these events happened in it.
     troubles: &'static [&'static str],
-    /// These have to happen at least once, too.
+    /// Further events that must happen at least once across all histories.
     others: &'static [&'static str],
+    /// Number of histories in which a key event happened.
     pub histories: u64,
-    /// The others: they prove nothing.
+    /// Number of histories without a key event, which prove nothing.
     pub idle: u64,
     pub counts: Counts,
 }
 
 impl fmt::Display for Survey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{} histories with trouble, {} without", self.histories, self.idle)?;
+        writeln!(f, "{} histories with key events, {} without", self.histories, self.idle)?;
         self.counts.iter().try_for_each(|(what, times)| writeln!(f, "{times:>10}  {what}"))
     }
 }
 
 impl Survey {
-    /// Of histories of ledgers: a writer was fenced, a ledger was recovered or an ensemble changed.
+    /// Creates the coverage summary for ledger histories. A history counts if a writer was fenced, a ledger was
+    /// recovered or an ensemble changed.
     pub fn of_ledgers() -> Survey {
         Survey::new(&["add fenced", "recovered", "ensemble changed"], &[])
     }
@@ -70,6 +72,7 @@ impl Survey {
         Survey { troubles, others, histories: 0, idle: 0, counts: Counts::new() }
     }
 
+    /// Adds the event counts of one history.
     pub fn add(&mut self, outcome: &Outcome) {
         let counts = self.troubles.iter().any(|what| outcome.counts.contains_key(what));
         *(if counts { &mut self.histories } else { &mut self.idle }) += 1;
@@ -78,17 +81,17 @@ impl Survey {
         }
     }
 
-    /// Whatever should have happened at least once and did not.
+    /// Returns the required events that happened in no history.
     pub fn missing(&self) -> Vec<&'static str> {
         let all = self.troubles.iter().chain(self.others).copied();
         all.filter(|what| !self.counts.contains_key(what)).collect()
     }
 }
 
-/// Plays the history of a seed; with a mistake in it, if one is planted.
+/// Runs the history of a seed, optionally with an injected bug.
 ///
 /// # Errors
-/// A promise was broken: what is left of the history, with its story.
+/// An invariant was violated. The error has the shrunk plan and its event log.
 pub fn explore(seed: u64, planted: Option<Planted>) -> Result<Outcome, Box<Violation>> {
     let plan = Plan { planted, ..Plan::draw(seed) };
     play(&plan, false).0.map_err(|_| Violation::tell(seed, shrink(plan), play))

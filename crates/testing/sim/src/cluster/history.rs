@@ -1,4 +1,4 @@
-//! Plays a plan: one event after the other, and after each of them whatever it set going.
+//! The event loop of a cluster history: processes one event at a time, and then runs all work that it triggered.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -30,20 +30,20 @@ mod checks;
 mod faults;
 mod work;
 
-/// What a history showed that kept all promises.
+/// The result of a history that violated no invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub counts: Counts,
-    /// Digest of all that happened, and of what the disks were told to write.
+    /// A hash of all events and all disk writes.
     pub trace: u64,
 }
 
-/// Plays a history to its end, or until a promise is broken. `story`: whether it is written down.
+/// Runs a plan to its end or to the first violated invariant. With `keep_log`, the event log is returned too.
 pub fn play(plan: &Plan, story: bool) -> (Result<Outcome, Broken>, Vec<String>) {
     play_on(Promises::default(), story, |scene| History::new(plan, scene).live())
 }
 
-/// Sets the scene for a history; `live` plays it there, and answers with the digest.
+/// Creates the shared context of a history and calls `run`, which runs the history and returns its trace hash.
 pub(super) fn play_on(
     promises: Promises,
     story: bool,
@@ -51,7 +51,7 @@ pub(super) fn play_on(
 ) -> (Result<Outcome, Broken>, Vec<String>) {
     let scene = Scene::new(if story { Record::telling() } else { Record::default() }, promises);
     let played = quietly(|| live(&scene));
-    // What is planned refers to those who planned it.
+    // Scheduled events hold references to the context, so clear them to break the cycle.
     scene.agenda.clear();
     let (counts, story) = scene.take_record().into_parts();
     (played.map(|trace| Outcome { counts, trace }), story)
@@ -64,21 +64,21 @@ struct History<'a> {
     machines: Vec<Machine>,
     clients: Vec<Client>,
     lives: Vec<u32>,
-    /// Holds the tree that the clients' sessions are on.
+    /// Keeps alive the in-memory metadata tree that the clients' sessions share.
     root: Arc<MemoryStore>,
     tasks: Tasks<Ended>,
     post: Post,
-    /// By the ledgers' numbers in the plan.
+    /// The active writers, by their ledgers' numbers in the plan.
     writings: BTreeMap<usize, Writing>,
     /// The ledgers that were created, by their numbers in the plan.
     created: BTreeMap<usize, LedgerId>,
-    /// Auto-recovery has looked after all ledgers, and nothing broke since.
+    /// Whether auto-recovery has processed all ledgers, with no fault since.
     is_repaired: bool,
     scheduling: SmallRng,
     trace: DefaultHasher,
 }
 
-/// What a task ends with.
+/// The output of a client's task.
 enum Ended {
     Created {
         number: usize,
@@ -90,14 +90,14 @@ enum Ended {
         number: usize,
         succession: Succession,
     },
-    /// It is time to look for successors again.
+    /// It is time to look for replacement bookies again.
     Retry {
         number: usize,
     },
     Nothing,
 }
 
-/// Time enough for everybody to get to an end once nothing is broken any more.
+/// Time within which all clients must finish once all faults are healed.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 impl<'a> History<'a> {
@@ -124,7 +124,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// The planned part, then everybody comes to an end, then all machines lose power and everything is read.
+    /// Runs the plan, lets all clients finish, cuts the power of all machines, and then reads everything back.
     fn live(&mut self) -> Result<u64, Broken> {
         executor::run(ledger::initialize(&*self.root, "sim"), 1, || ())
             .expect("a store in memory answers at once")
@@ -139,12 +139,12 @@ impl<'a> History<'a> {
         }
         self.pass_time(self.plan.end())?;
 
-        self.scene.tell(|| "everything is in order again".to_owned());
+        self.scene.tell(|| "all faults are healed".to_owned());
         self.network.calm();
         self.clients.iter().for_each(|client| client.store.calm());
-        // Whatever was still on its way arrives.
+        // Wait until all delayed requests and late writes have arrived.
         self.pass_time(self.plan.end() + LATEST_WRITE + self.plan.weather.patience)?;
-        // A lock that was taken by a write of unknown outcome goes only with the session.
+        // A lock taken by a write with an unknown outcome is released only when its session ends.
         self.clients.iter().for_each(|client| client.store.renew_session());
         for ledger in self.existing() {
             let first = self.scheduling.random_range(0..self.clients.len());
@@ -188,19 +188,19 @@ impl<'a> History<'a> {
         Ok(())
     }
 
-    /// Goes on until nobody has anything left to do.
+    /// Runs until all client tasks have finished.
     fn finish(&mut self) -> Result<(), Broken> {
         let latest = self.scene.agenda.now() + PATIENCE;
         self.settle()?;
         while !self.tasks.is_empty() {
             let event = self.scene.agenda.next(latest);
-            let event = event.ok_or_else(|| Broken("somebody waits for something that never comes".to_owned()))?;
+            let event = event.ok_or_else(|| Broken("a client task never finishes".to_owned()))?;
             self.happen(event)?;
         }
         Ok(())
     }
 
-    /// One event and all that follows from it at once.
+    /// Processes one event and all work that it triggers at the same instant.
     fn happen(&mut self, event: Event) -> Result<(), Broken> {
         let now = self.scene.agenda.now();
         if let Some(client) = self.client_of(&event)
@@ -222,7 +222,7 @@ impl<'a> History<'a> {
                     self.scene.agenda.at(until, Event::Request { route, connection, about, request });
                     return Ok(());
                 }
-                self.scene.tell(|| format!("bookie {} hears from client {}: {about}", route.bookie, route.client));
+                self.scene.tell(|| format!("bookie {} receives from client {}: {about}", route.bookie, route.client));
                 self.machines[route.bookie].receive(route, *request);
             }
             Event::Answer { route, deliver } => match self.network.held_until(route, Direction::ToClient) {
@@ -232,7 +232,7 @@ impl<'a> History<'a> {
             Event::Deadline(route) => self.network.give_up_late(route),
             Event::Broken(route) => self.network.notice_break(route),
             Event::Committed { bookie, life } => self.machines[bookie].committed(life),
-            // Who waited may be gone.
+            // The sleeping task may have been dropped.
             Event::Alarm { wake, .. } => drop(wake.send(())),
             Event::LateWrite(write) => write(),
             Event::Traffic(_) => unreachable!("there are no brokers here"),
@@ -240,7 +240,7 @@ impl<'a> History<'a> {
         self.settle()
     }
 
-    /// The client whose process an event needs.
+    /// Returns the client whose process handles an event.
     fn client_of(&self, event: &Event) -> Option<usize> {
         let Event::Step(place) = event else { return event.client() };
         match self.plan.steps[*place].work {
@@ -253,7 +253,8 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Lets everybody go on who has heard something.
+    /// Delivers bookie responses to writers and runs woken tasks until all are idle, then checks the ledgers whose
+    /// metadata changed.
     fn settle(&mut self) -> Result<(), Broken> {
         loop {
             if let Some((number, done)) = self.post.next() {

@@ -1,4 +1,4 @@
-//! A machine with a bookie on it: the product's core on a disk that forgets what was not synced.
+//! A simulated bookie machine: the product's state machine on a disk that loses unsynced data.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,42 +28,43 @@ pub(super) struct Machine {
     id: BookieId,
     scene: Scene,
     network: Network,
-    /// The store that the bookie registers at.
+    /// The metadata store in which the bookie registers.
     metadata: Arc<MemoryStore>,
     disk: SimDisk,
     process: Process,
-    /// Processes so far: a commit of an earlier one is no more.
+    /// Number of processes started so far. It identifies commits of earlier processes, which are ignored.
     life: u32,
     rng: SmallRng,
-    /// Until then every commit takes so much longer.
+    /// The end of a slow-disk fault, and the time that it adds to each commit until then.
     slow: (Moment, Duration),
 }
 
 enum Process {
     Runs(Box<Running>),
-    /// Whoever connects is refused.
+    /// The process was killed, so requests are refused.
     Killed,
-    /// Nobody answers at all.
+    /// The machine has no power, so requests get no response.
     WithoutPower,
-    /// Nobody ever will.
+    /// The machine is permanently lost, and requests get no response.
     Lost,
 }
 
 struct Running {
     core: BookieCore,
-    /// As long as it lasts, the bookie is registered.
+    /// The session that keeps the bookie registered.
     _session: MemoryStore,
     waiting: Vec<bookie::Request>,
-    /// What the disk is busy with.
+    /// The requests of the commit in progress.
     committing: Option<Vec<bookie::Request>>,
 }
 
-/// How a bookie's process ends before its time.
+/// How a bookie crashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Crash {
     /// `kill -9`: the disk keeps everything.
     Kill,
-    /// What was not synced may be lost. The power goes during the operation of the disk with this number, counted from now; 0: at once.
+    /// Unsynced data may be lost. The power fails during the disk operation with number `after`, counted from now; 0
+    /// means at once.
     PowerLoss { after: u64 },
     /// The machine never comes back.
     ForEver,
@@ -109,13 +110,13 @@ impl Machine {
         matches!(self.process, Process::Lost)
     }
 
-    /// Whether the bookie runs and proves that it does not hold the entry.
+    /// Returns whether the bookie is running and reports that it definitely does not have the entry.
     pub(super) fn lacks(&self, ledger: LedgerId, entry: EntryId) -> bool {
         let Process::Runs(running) = &self.process else { return false };
         running.core.reader().read(ledger, entry).is_err_and(|error| error.proves_absence())
     }
 
-    /// Starts the bookie on what the disk holds, if it does not run.
+    /// Starts the bookie from the content of its disk, unless it is running or permanently lost.
     pub(super) fn start(&mut self) -> Result<(), Broken> {
         if matches!(self.process, Process::Runs(_) | Process::Lost) {
             return Ok(());
@@ -123,7 +124,7 @@ impl Machine {
         let number = self.number;
         let opened = BookieCore::open(config(number), Arc::new(self.disk.clone()));
         let (core, recovered) = opened.map_err(|error| Broken(format!("bookie {number} does not start: {error}")))?;
-        promise!(recovered.damage.is_empty(), "bookie {number} finds damage after a crash: {:?}", recovered.damage);
+        promise!(recovered.damage.is_empty(), "bookie {number} finds corruption after a crash: {:?}", recovered.damage);
         self.scene.tell(|| format!("bookie {number} starts, {} ledgers", recovered.ledgers));
         self.life += 1;
         let session = self.metadata.connect();
@@ -135,7 +136,7 @@ impl Machine {
         Ok(())
     }
 
-    /// A request that has got here.
+    /// Handles a request that has arrived at the machine.
     pub(super) fn receive(&mut self, route: Route, request: Request) {
         let way = WayBack { network: self.network.clone(), route, disk: self.disk.clone() };
         let running = match &mut self.process {
@@ -173,7 +174,7 @@ impl Machine {
         self.commit_soon();
     }
 
-    /// Gives the disk what waits, if it has nothing to do.
+    /// Starts a commit of the waiting requests if the disk is idle.
     fn commit_soon(&mut self) {
         let Process::Runs(running) = &mut self.process else { return };
         if running.committing.is_some() || running.waiting.is_empty() {
@@ -186,7 +187,7 @@ impl Machine {
         self.scene.agenda.after(takes, Event::Committed { bookie: self.number, life: self.life });
     }
 
-    /// The disk is done: everything takes effect, and is answered.
+    /// Completes the commit in progress, which applies and answers its requests.
     pub(super) fn committed(&mut self, life: u32) {
         let Process::Runs(running) = &mut self.process else { return };
         if life != self.life {
@@ -194,7 +195,7 @@ impl Machine {
         }
         if running.core.is_read_only() {
             self.scene.count("commit while read-only");
-            // There may be space again; in production a timer looks.
+            // There may be free space again. In production a timer checks that.
             running.core.tick();
         }
         running.core.commit(running.committing.take().unwrap_or_default());
@@ -238,7 +239,7 @@ impl Machine {
         self.process = Process::WithoutPower;
     }
 
-    /// An operation of the disk fails: the one with this number, counted from now.
+    /// Makes the disk operation with number `after`, counted from now, fail.
     pub(super) fn fail_disk(&mut self, after: u64) {
         if let Process::Runs(_) = self.process {
             self.disk.fail_op(self.disk.op_count() + after, Fault::Io);
@@ -258,7 +259,7 @@ impl Machine {
     }
 }
 
-/// Numbers so small that segments are sealed, freed and reused.
+/// Returns settings so small that segments are sealed, freed and reused within one history.
 fn config(number: usize) -> BookieConfig {
     BookieConfig {
         folder: PathBuf::from("log"),
@@ -274,7 +275,7 @@ fn config(number: usize) -> BookieConfig {
     }
 }
 
-/// From a bookie to whoever asked. What its machine has not sent when it crashes is never sent.
+/// The path from a bookie back to the requesting client. Responses are dropped once the machine has crashed.
 struct WayBack {
     network: Network,
     route: Route,
@@ -289,7 +290,7 @@ impl WayBack {
     }
 }
 
-/// Takes the end of one add.
+/// Forwards the result of one add to its client.
 struct AnswerAdd(WayBack, Mutex<Option<Reply<Bytes>>>);
 
 impl AddSink for AnswerAdd {

@@ -1,10 +1,11 @@
-//! Whole BookKeeper clusters: bookies on disks that crash, clients that write, read, recover and delete ledgers, a metadata
-//! store, and the network between them.
+//! Simulates whole BookKeeper clusters: bookies on disks that crash, clients that write, read, recover and delete
+//! ledgers, a metadata store, and the network between them.
 //!
-//! A seed draws a [`Plan`]; [`play`] plays it in virtual time, on one thread. Everything that decides is the product's:
-//! [`bookie::BookieCore`], [`ledger::LedgerWriter`], [`ledger::Recovery`], [`ledger::Ledgers`], [`auto_recovery::Repairer`],
-//! [`metadata::MemoryStore`].
-//! Read first: [`Plan`], `promises.rs` (what has to hold), `history.rs` (the order of things).
+//! A seed generates a [`Plan`], and [`play`] runs it in virtual time on one thread. All decisions are made by product
+//! code: [`bookie::BookieCore`], [`ledger::LedgerWriter`], [`ledger::Recovery`], [`ledger::Ledgers`],
+//! [`auto_recovery::Repairer`] and [`metadata::MemoryStore`].
+//!
+//! Read [`Plan`] first, then `model.rs` (the invariants) and `history.rs` (the event loop).
 
 mod agenda;
 mod around;

@@ -1,4 +1,5 @@
-//! The ways between clients and bookies: they delay, let requests overtake each other, break, and are cut in either direction.
+//! The simulated network between clients and bookies. It delays and reorders requests, breaks connections, and can be
+//! partitioned in either direction.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,21 +17,21 @@ use super::scene::Scene;
 use super::weather::{LocalWeather, Weather};
 use crate::streams::stream;
 
-/// From a client to a bookie and back.
+/// The network path between one client and one bookie.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct Route {
     pub(super) client: usize,
     pub(super) bookie: usize,
 }
 
-/// One way of a route.
+/// One direction of a route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Direction {
     ToBookie,
     ToClient,
 }
 
-/// What a bookie is asked for.
+/// A request to a bookie.
 pub(super) enum Request {
     Add { op: AddOp, reply: Reply<Bytes> },
     Read { first: EntryId, last: EntryId, max_bytes: usize, reply: Reply<Vec<Bytes>> },
@@ -39,12 +40,12 @@ pub(super) enum Request {
     Forget { reply: Reply<()> },
 }
 
-/// What a request is about, for the story and the trace.
+/// The kind and target of a request, for the event log and the trace.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Subject {
     pub(super) what: &'static str,
     pub(super) ledger: LedgerId,
-    /// [`EntryId::NONE`] if it is about the whole ledger.
+    /// [`EntryId::NONE`] if the request concerns the whole ledger.
     pub(super) entry: EntryId,
 }
 
@@ -58,7 +59,7 @@ impl fmt::Display for Subject {
 }
 
 impl Request {
-    /// Nobody listens where it got to.
+    /// Fails the request because the bookie process is not running.
     pub(super) fn refuse(self, network: &Network, route: Route) {
         match self {
             Request::Add { reply, .. } => reply.refuse(network, route),
@@ -70,7 +71,7 @@ impl Request {
     }
 }
 
-/// Where the one answer to a request goes: the first that comes counts.
+/// The destination of the response to a request. Only the first result counts.
 pub(super) struct Reply<T>(Arc<Awaited<T>>);
 
 struct Awaited<T> {
@@ -93,7 +94,7 @@ impl<T: Send + 'static> Reply<T> {
 
 impl<T> Awaited<T> {
     fn settle(&self, result: Result<T, BookieError>) {
-        // Taken out first: it may send the next request.
+        // Release the lock before the call, because the callback may send the next request.
         let taker = self.taker.lock().take();
         if let Some(taker) = taker {
             taker(result);
@@ -101,7 +102,7 @@ impl<T> Awaited<T> {
     }
 }
 
-/// A request of any kind that may still be without an answer.
+/// A request of any type that may still be waiting for its response.
 trait Open: Send + Sync {
     fn about(&self) -> Subject;
     fn is_answered(&self) -> bool;
@@ -122,7 +123,7 @@ impl<T> Open for Awaited<T> {
     }
 }
 
-/// All routes of a cluster. Clones see the same network.
+/// All routes of a cluster. Clones share the same network.
 #[derive(Clone)]
 pub(super) struct Network {
     scene: Scene,
@@ -133,15 +134,15 @@ pub(super) struct Network {
 /// The state of one route.
 struct Line {
     weather: LocalWeather,
-    /// Connections so far that broke.
+    /// Number of the current connection, which counts the connections that broke before it.
     connection: u32,
-    /// What is on its way over a connection that broke gets through until then.
+    /// Requests in flight on a broken connection are still delivered until this time.
     lingers_until: Moment,
-    /// Adds do not overtake each other.
+    /// Arrival time of the last add, which keeps adds in order.
     last_add_arrives: Moment,
-    /// Nothing gets through before then, towards the bookie and towards the client.
+    /// The times until which the route is blocked towards the bookie and towards the client.
     blocked: [Moment; 2],
-    /// Requests and when they are given up, oldest first.
+    /// The pending requests with their deadlines, oldest first.
     open: VecDeque<(Moment, Arc<dyn Open>)>,
     has_alarm: bool,
 }
@@ -166,7 +167,7 @@ impl Network {
         &self.lines[route.client * self.bookies + route.bookie]
     }
 
-    /// Sends a request; `taker` gets its answer, or `Gone` when none came in time.
+    /// Sends a request. `callback` receives the response, or `Gone` after a timeout.
     fn send<T: 'static>(
         &self,
         route: Route,
@@ -198,39 +199,39 @@ impl Network {
         }
     }
 
-    /// Lets an answer travel back.
+    /// Sends a response back to the client after a random delay.
     pub(super) fn answer<T: Send + 'static>(&self, route: Route, reply: Reply<T>, result: Result<T, BookieError>) {
         let delay = self.line(route).lock().weather.delay(self.scene.agenda.now());
         let scene = self.scene.clone();
         let deliver = Box::new(move || {
             scene.tell(|| {
                 let outcome = result.as_ref().map_or_else(ToString::to_string, |_| "done".to_owned());
-                format!("client {} hears from bookie {}: {}: {outcome}", route.client, route.bookie, reply.0.about)
+                format!("client {} receives from bookie {}: {}: {outcome}", route.client, route.bookie, reply.0.about)
             });
             reply.0.settle(result);
         });
         self.scene.agenda.after(delay, Event::Answer { route, deliver });
     }
 
-    /// When something that would arrive now in this direction gets through; `None`: now.
+    /// Returns the time until which this direction is blocked, or `None` if it is open now.
     pub(super) fn held_until(&self, route: Route, direction: Direction) -> Option<Moment> {
         let until = self.line(route).lock().blocked[direction as usize];
         (until > self.scene.agenda.now()).then_some(until)
     }
 
-    /// Whether what was sent over that connection still gets to the bookie.
+    /// Returns whether a request sent over this connection still reaches the bookie.
     pub(super) fn is_delivered(&self, route: Route, connection: u32) -> bool {
         let line = self.line(route).lock();
         connection == line.connection || self.scene.agenda.now() <= line.lingers_until
     }
 
-    /// Nothing gets through in this direction before then.
+    /// Blocks one direction of a route until the given time.
     pub(super) fn block(&self, route: Route, direction: Direction, until: Moment) {
         let blocked = &mut self.line(route).lock().blocked[direction as usize];
         *blocked = until.max(*blocked);
     }
 
-    /// The connection breaks. Its requests may still get to the bookie for a moment, their answers no longer count.
+    /// Breaks the connection. Its requests may still reach the bookie for a moment, but their responses are ignored.
     pub(super) fn disconnect(&self, route: Route) {
         self.break_line(&mut self.line(route).lock(), route);
     }
@@ -243,7 +244,7 @@ impl Network {
         self.scene.agenda.after(noticed, Event::Broken(route));
     }
 
-    /// The client notices that a connection broke: what it waits for is gone.
+    /// Fails the client's pending requests when it notices the broken connection.
     pub(super) fn notice_break(&self, route: Route) {
         let open = std::mem::take(&mut self.line(route).lock().open);
         self.give_up(route, open, "because the connection broke");
@@ -259,7 +260,7 @@ impl Network {
         }
     }
 
-    /// The client gives up what has waited too long.
+    /// Fails the requests whose deadline has passed.
     pub(super) fn give_up_late(&self, route: Route) {
         let now = self.scene.agenda.now();
         let mut late = Vec::new();
@@ -274,10 +275,10 @@ impl Network {
                 self.scene.agenda.at(deadline, Event::Deadline(route));
             }
         }
-        self.give_up(route, late, "after a long time");
+        self.give_up(route, late, "after a timeout");
     }
 
-    /// The client's process is gone; nobody waits any more.
+    /// Drops the pending requests of a client whose process was killed.
     pub(super) fn forget_client(&self, client: usize) {
         let now = self.scene.agenda.now();
         for bookie in 0..self.bookies {
@@ -288,13 +289,13 @@ impl Network {
         }
     }
 
-    /// From now on, connections break only if somebody breaks them.
+    /// Ends all random faults. From now on, connections break only by explicit injection.
     pub(super) fn calm(&self) {
         self.lines.iter().for_each(|line| line.lock().weather.calm());
     }
 }
 
-/// A client's way to a bookie.
+/// A client's access to one bookie over the simulated network.
 pub(super) struct Access {
     pub(super) network: Network,
     pub(super) route: Route,
@@ -309,7 +310,7 @@ impl Access {
     ) -> Result<T, BookieError> {
         let (sender, answer) = oneshot::channel();
         let taker = Box::new(move |result| {
-            // Who asked may have gone.
+            // The caller may have been dropped.
             let _ = sender.send(result);
         });
         self.network.send(self.route, Subject { what, ledger, entry }, taker, request);

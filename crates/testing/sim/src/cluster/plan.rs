@@ -1,4 +1,4 @@
-//! One history in advance: who does what when, and what goes wrong. A seed draws it; parts of it can be left out.
+//! The plan of a cluster history: its workload and its faults. A seed generates it, and shrinking removes parts of it.
 
 use std::time::Duration;
 
@@ -6,27 +6,29 @@ use super::machine::Crash;
 use super::planted::Planted;
 use super::weather::Weather;
 
-/// Everything that happens in a history, but for what follows from it.
+/// The inputs of one history. Everything else that happens follows from them.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Fixes what is not planned: delays, whose turn it is, what crashes leave.
+    /// Determines everything that is not planned: delays, task scheduling, and what survives a crash.
     pub seed: u64,
     pub clients: usize,
     pub bookies: usize,
     pub weather: Weather,
     pub steps: Vec<Step>,
     pub faults: Vec<PlannedFault>,
-    /// A mistake that the history should show.
+    /// A deliberate bug that the history should detect.
     pub planted: Option<Planted>,
 }
 
+/// One operation of the workload and the virtual time at which it begins.
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
     pub at: Duration,
     pub work: Work,
 }
 
-/// What a client is told to do. Ledgers are numbered by the plan; what is about one that does not exist is passed over.
+/// An operation of a client. Ledgers are given by their number in the plan, and operations on a ledger that does not
+/// exist are skipped.
 #[derive(Clone, Copy, Debug)]
 pub enum Work {
     Create {
@@ -34,22 +36,22 @@ pub enum Work {
         ledger: usize,
         quorums: QuorumSizes,
     },
-    /// By the client that created it.
+    /// The client that created the ledger adds entries.
     Add {
         ledger: usize,
         entries: u32,
         bytes: usize,
     },
-    /// By the client that created it, behind what it has added.
+    /// The client that created the ledger closes it after its pending adds.
     Close {
         ledger: usize,
     },
-    /// By somebody who wants to be sure where it ends.
+    /// A client fences and recovers the ledger to determine its last entry.
     Recover {
         client: usize,
         ledger: usize,
     },
-    /// As far as it is confirmed.
+    /// A client reads the ledger up to its LAC.
     Read {
         client: usize,
         ledger: usize,
@@ -58,7 +60,8 @@ pub enum Work {
         client: usize,
         ledger: usize,
     },
-    /// As auto-recovery does when bookies are gone. `may_recover`: even if that ends the ledger.
+    /// A client re-replicates the ledger as auto-recovery does after bookies are lost. With `may_recover`, it may close
+    /// the ledger to do so.
     Repair {
         client: usize,
         ledger: usize,
@@ -66,6 +69,7 @@ pub enum Work {
     },
 }
 
+/// A fault with its start and duration in virtual time.
 #[derive(Clone, Debug)]
 pub struct PlannedFault {
     pub at: Duration,
@@ -79,14 +83,15 @@ impl PlannedFault {
     }
 }
 
+/// A fault of a bookie, a client or the network. Bookies and clients are given by their index.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// The bookie starts again at the end.
+    /// The bookie crashes, and restarts when the fault ends unless it is permanently lost.
     Crash {
         bookie: usize,
         crash: Crash,
     },
-    /// The disk's operation with this number fails, counted from now.
+    /// The disk operation with number `after`, counted from the start of the fault, fails.
     DiskFails {
         bookie: usize,
         after: u64,
@@ -98,7 +103,7 @@ pub enum Fault {
         bookie: usize,
         commit: Duration,
     },
-    /// Nothing gets from these clients to these bookies, or back.
+    /// Traffic between these clients and these bookies is blocked in the directions given by `cut`.
     Partition {
         clients: Vec<usize>,
         bookies: Vec<usize>,
@@ -114,16 +119,17 @@ pub enum Fault {
     SessionLost {
         client: usize,
     },
-    /// The process stands still, and finds everything that came meanwhile when it goes on.
+    /// The process is paused. When it resumes, it handles everything that arrived in the meantime.
     ClientStops {
         client: usize,
     },
-    /// Another process takes its place at the end, and knows nothing of what this one did.
+    /// The process is killed. When the fault ends, a new process starts without any of its state.
     ClientIsKilled {
         client: usize,
     },
 }
 
+/// The directions that a network partition blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cut {
     Both,
@@ -131,17 +137,18 @@ pub enum Cut {
     ToClients,
 }
 
-/// Ensemble, write, ack.
+/// Ensemble size, write quorum and ack quorum.
 pub type QuorumSizes = (usize, usize, usize);
 
 impl Plan {
-    /// Whether auto-recovery is at work: without it, nobody replaces what is lost for ever.
+    /// Returns whether the history needs auto-recovery, which is the only thing that replaces the replicas of a lost
+    /// bookie.
     pub(super) fn needs_repairs(&self) -> bool {
         let is_repair = |step: &Step| matches!(step.work, Work::Repair { .. });
         self.steps.iter().any(is_repair) || self.faults.iter().any(PlannedFault::is_for_ever)
     }
 
-    /// When the last step has begun and the last fault is over.
+    /// Returns the time at which the last step has begun and the last fault has ended.
     pub(super) fn end(&self) -> Duration {
         let faults = self.faults.iter().map(|fault| fault.at + fault.lasts);
         self.steps.iter().map(|step| step.at).chain(faults).max().unwrap_or_default()

@@ -1,4 +1,4 @@
-//! Mistakes that are made on purpose, around the product's cores, so that a test knows that they would be found.
+//! Bugs that are injected on purpose around the product's state machines, to show that the simulation detects them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,26 +9,29 @@ use bytes::Bytes;
 use ledger::BookieAccess;
 use parking_lot::Mutex;
 
-/// A mistake. Each lies outside of the cores: what gets to them, or comes from them, is changed on its way.
+/// A deliberate bug. The state machines are not changed; their inputs or outputs are altered instead.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Planted {
-    /// Bookies answer before their disk has synced.
+    /// Bookies respond before the fsync.
     AnswersBeforeSync,
-    /// Whoever recovers a ledger is told that its bookies are fenced, and they are not.
+    /// A recovery is told that the ledger's bookies are fenced, although they are not.
     FenceIsNotPassedOn,
-    /// Bookies that cannot be reached count in a recovery as if they had proved that they hold nothing.
+    /// A recovery treats unreachable bookies as if they had reported that they have no entries.
     RecoversFromTooFew,
-    /// A writer takes one bookie's answer for those of the whole write quorum.
+    /// A writer treats one bookie's response as the responses of the whole write quorum.
     ConfirmsTooEarly,
-    /// A writer goes on with a bookie's successor before the metadata name it.
+    /// A writer continues with a replacement bookie before the metadata records it.
     ConfirmsDuringChange,
-    /// A recovery takes it for a proof when a bookie lacks an entry that it could not fence, and that may still take it.
+    /// A recovery trusts "no such entry" from a bookie that it could not fence, although that bookie may still accept
+    /// the entry.
     BelievesUnfenced,
-    /// A bookie comes back to its place without a write to the metadata, which may name another one by a write that comes late.
+    /// A bookie returns to its ensemble slot without a metadata write, although a late write may still put another
+    /// bookie there.
     ComesBackSilently,
 }
 
 impl Planted {
+    /// Every injected bug for ledger histories.
     pub const ALL: [Planted; 7] = [
         Planted::AnswersBeforeSync,
         Planted::FenceIsNotPassedOn,
@@ -39,7 +42,8 @@ impl Planted {
         Planted::ComesBackSilently,
     ];
 
-    /// Within some dozens of histories. The others need three or four coincidences; the product made them, and was corrected.
+    /// Returns whether the bug is detected within a few dozen histories. The other bugs need three or four
+    /// coincidences; they reproduce real bugs of the product that were fixed.
     pub fn shows_soon(self) -> bool {
         !matches!(self, Planted::BelievesUnfenced | Planted::ComesBackSilently)
     }
@@ -49,11 +53,11 @@ impl Planted {
     }
 }
 
-/// The way to a bookie as a recovery sees it that makes one of the mistakes.
+/// A wrapper around the access to a bookie that injects one of the recovery bugs.
 pub(super) struct Misled {
     access: Arc<dyn BookieAccess>,
     planted: Planted,
-    /// Ledgers whose fence failed once.
+    /// Ledgers for which a fence request has failed once.
     unfenced: Mutex<BTreeSet<LedgerId>>,
 }
 

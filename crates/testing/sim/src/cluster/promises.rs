@@ -1,4 +1,4 @@
-//! What the ledgers of a cluster have promised so far, and whether what they show keeps the promises.
+//! The model of what the ledgers of a cluster have confirmed so far, and the invariants checked against it.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ use crate::streams::stream;
 #[derive(Default)]
 pub(super) struct Promises {
     ledgers: BTreeMap<LedgerId, Ledger>,
-    /// Whose metadata were written since somebody looked.
+    /// Ledgers whose metadata was written since the last [`Model::take_changed`].
     changed: Vec<LedgerId>,
-    /// Somebody else counts what is sent: only what is confirmed is known here.
+    /// Set if the model does not see the entries that are sent, but only those that are confirmed.
     lengths_are_unknown: bool,
 }
 
@@ -23,17 +23,17 @@ pub(super) struct Promises {
 struct Ledger {
     /// Payload bytes up to and including each entry that was sent.
     lengths: Vec<u64>,
-    /// Up to here its writer was told that entries are written.
+    /// The last entry that was confirmed to the writer.
     confirmed: EntryId,
-    /// Where the metadata say that it ends: last entry and length.
+    /// The last entry and the length according to the metadata, once the ledger is closed.
     end: Option<(EntryId, u64)>,
-    /// As they were written last.
+    /// The metadata as it was last written.
     metadata: LedgerMetadata,
     is_deleted: bool,
 }
 
 impl Promises {
-    /// For ledgers whose writers are not the history's own.
+    /// Creates a model for ledgers that brokers write, rather than the history's own writers.
     pub(super) fn of_strangers() -> Promises {
         Promises { lengths_are_unknown: true, ..Promises::default() }
     }
@@ -47,7 +47,7 @@ impl Promises {
         payload(id, entry, len)
     }
 
-    /// A ledger's metadata were written. Returns what is interesting about that.
+    /// Checks a write of a ledger's metadata, and returns the name of the event for the coverage counts.
     pub(super) fn metadata(&mut self, id: LedgerId, metadata: &LedgerMetadata) -> Result<&'static str, Broken> {
         let Some(ledger) = self.ledgers.get_mut(&id) else {
             let (lengths, confirmed, metadata) = (Vec::new(), EntryId::NONE, metadata.clone());
@@ -94,25 +94,25 @@ impl Promises {
         }
     }
 
-    /// Somebody was told that an entry is written, and so are all before it.
+    /// Records that a client was told that this entry, and so every earlier one, is written.
     pub(super) fn vouched(&mut self, id: LedgerId, entry: EntryId) -> Result<(), Broken> {
-        let Some(ledger) = self.ledgers.get_mut(&id) else { return Err(Broken(format!("nobody knows ledger {id}"))) };
+        let Some(ledger) = self.ledgers.get_mut(&id) else { return Err(Broken(format!("ledger {id} is unknown to the model"))) };
         if let Some((last_entry, _)) = ledger.end {
             promise!(
                 entry <= last_entry,
-                "somebody is told that entry {entry} of ledger {id} is written, but the ledger is closed at entry {last_entry}"
+                "a client is told that entry {entry} of ledger {id} is written, but the ledger is closed at entry {last_entry}"
             );
         }
         ledger.confirmed = ledger.confirmed.max(entry);
         Ok(())
     }
 
-    /// The writer was told that an entry is written.
+    /// Checks the confirmation of an entry to its writer.
     pub(super) fn confirmed(&mut self, id: LedgerId, entry: EntryId) -> Result<(), Broken> {
-        let Some(ledger) = self.ledgers.get_mut(&id) else { return Err(Broken(format!("nobody knows ledger {id}"))) };
+        let Some(ledger) = self.ledgers.get_mut(&id) else { return Err(Broken(format!("ledger {id} is unknown to the model"))) };
         promise!(
             entry == ledger.confirmed.next(),
-            "entry {entry} of ledger {id} is confirmed behind entry {}",
+            "entry {entry} of ledger {id} is confirmed directly after entry {}",
             ledger.confirmed
         );
         if let Some((last_entry, _)) = ledger.end {
@@ -125,8 +125,8 @@ impl Promises {
         Ok(())
     }
 
-    /// The bookies that should hold an entry, by what the metadata say, and how many of them it may lack at most: with one more, a
-    /// recovery would take it for one that was never confirmed. `None`: the ledger is deleted.
+    /// Returns the bookies that should store an entry according to the metadata, and how many of them may lack it. If
+    /// one more lacked it, a recovery would treat it as never confirmed. Returns `None` if the ledger is deleted.
     pub(super) fn holders(&self, id: LedgerId, entry: EntryId) -> Option<(Vec<&BookieId>, usize)> {
         let Ledger { metadata, .. } = self.ledgers.get(&id).filter(|ledger| !ledger.is_deleted)?;
         let quorums = Quorums::of(metadata)?;
@@ -146,10 +146,10 @@ impl Promises {
         ledger.end.map_or(ledger.confirmed, |(last_entry, _)| last_entry)
     }
 
-    /// A reader was told how far it may read.
+    /// Checks the last readable entry that was reported to a reader.
     pub(super) fn opened(&self, handle: &LedgerHandle) -> Result<(), Broken> {
         let id = handle.ledger;
-        let Some(ledger) = self.ledgers.get(&id) else { return Err(Broken(format!("nobody knows ledger {id}"))) };
+        let Some(ledger) = self.ledgers.get(&id) else { return Err(Broken(format!("ledger {id} is unknown to the model"))) };
         let told = handle.last_confirmed;
         if ledger.is_deleted {
             return Ok(());
@@ -162,14 +162,14 @@ impl Promises {
             ),
             LedgerState::Open | LedgerState::InRecovery => promise!(
                 told <= ledger.confirmed || ledger.end.is_some_and(|(last_entry, _)| told <= last_entry),
-                "a reader is let up to entry {told} of ledger {id}, but only entry {} is confirmed",
+                "a reader is allowed to read up to entry {told} of ledger {id}, but only entry {} is confirmed",
                 ledger.confirmed
             ),
         }
         Ok(())
     }
 
-    /// A reader got this as entry number `entry`.
+    /// Checks the content that a reader received for `entry`.
     pub(super) fn read(&self, id: LedgerId, entry: EntryId, view: &EntryView) -> Result<(), Broken> {
         let lengths = self.ledgers.get(&id).map(|ledger| (ledger.length_to(entry.previous()), ledger.length_to(entry)));
         let Some((Some(before), Some(length))) = lengths else {
@@ -185,7 +185,8 @@ impl Promises {
         Ok(())
     }
 
-    /// All replicas prove that they lack an entry that a reader may have.
+    /// Handles an entry within the readable range that all replicas report as absent, which is allowed only if the
+    /// ledger is deleted.
     pub(super) fn lost(&self, id: LedgerId, entry: EntryId) -> Result<(), Broken> {
         promise!(self.is_deleted(id), "entry {entry} of ledger {id} is lost: no bookie has it");
         Ok(())
@@ -202,13 +203,13 @@ impl Promises {
 }
 
 impl Ledger {
-    /// Payload bytes up to and including an entry; `None`: it was never sent.
+    /// Returns the payload bytes up to and including an entry, or `None` if it was never sent.
     fn length_to(&self, entry: EntryId) -> Option<u64> {
         if entry.is_none() { Some(0) } else { self.lengths.get(entry.0 as usize).copied() }
     }
 }
 
-/// Bytes that follow from the entry's place, so that any mistake shows.
+/// Returns pseudo-random bytes derived from the ledger id and entry id, so that any mix-up is detected.
 fn payload(id: LedgerId, entry: EntryId, len: usize) -> Bytes {
     let mut bytes = vec![0; len];
     stream(id.0 as u64, entry.0).fill_bytes(&mut bytes);

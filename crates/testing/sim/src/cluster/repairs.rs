@@ -1,4 +1,4 @@
-//! Auto-recovery: ledgers get their replicas back after bookies are gone.
+//! Simulated auto-recovery, which restores the replicas of ledgers after bookies are lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use super::errands::{Errand, PAUSE};
 use super::store::Store;
 
-/// The ways to all bookies.
+/// A client's connections to all bookies.
 pub(super) struct Ways(pub(super) Vec<(BookieId, Arc<dyn BookieAccess>)>);
 
 #[async_trait]
@@ -26,19 +26,20 @@ impl Bookies for Ways {
 }
 
 impl Errand {
-    /// Looks after one ledger as a replication worker does. `may_recover`: also by ending it, if its writer had time enough.
+    /// Repairs one ledger as a replication worker does. With `may_recover` it may also close the ledger, as a worker
+    /// does after the writer's grace period.
     pub(super) async fn repair(self, ledger: LedgerId, may_recover: bool, store: Arc<Store>, ways: Ways, rng: StdRng) {
         let (root, client) = (LedgersRoot::default(), self.client);
         let nodes = UnderReplication::new(store.clone(), &root);
         let catalog = Catalog { store, root };
-        // Drawn from a copy, so that the same bookies are chosen as without it.
+        // Draw from a clone of the generator, so that this draw does not change which bookies are chosen.
         let mut locks = Locks::new(nodes, "sim".to_owned(), rng.clone().random());
         let mut repairer = Repairer::new(catalog, Arc::new(ways), &config(), Arc::default()).choosing_by(rng);
         for _ in 0..self.tries {
             if let Ok(true) = locks.claim(ledger).await {
                 let repaired = repairer.repair(ledger, may_recover).await;
                 self.scene.tell(|| format!("client {client} repairs ledger {ledger}: {repaired:?}"));
-                // Whoever cannot give it back loses it with the session.
+                // A lock that cannot be released disappears with the session.
                 let is_released = locks.release(ledger).await.is_ok();
                 if let Ok(repaired) = repaired {
                     if repaired.fragments > 0 {
@@ -56,7 +57,7 @@ impl Errand {
 }
 
 fn config() -> WorkerConfig {
-    // One look at one ledger waits for nothing.
+    // A single repair of one ledger needs none of the worker's delays.
     let none = Duration::ZERO;
     let waits = Waits { open_ledger: none, first_failure: none, longest_failure: none };
     WorkerConfig {

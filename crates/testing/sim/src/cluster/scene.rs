@@ -1,4 +1,4 @@
-//! What everybody in a history shares: the time, what was promised, and what is written down.
+//! The context that all parts of a history share: virtual time, the model, and the record of events.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::promises::Promises;
 use crate::broken::Broken;
 use crate::harness::Record;
 
-/// Clones see the same scene.
+/// The shared state of one history. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct Scene {
     pub(super) agenda: Agenda,
@@ -28,7 +28,7 @@ impl Scene {
         }
     }
 
-    /// Notes or asks for something that was promised. A promise that is not kept ends the history.
+    /// Updates or queries the model. If `check` returns an error, that violation ends the history.
     pub(super) fn promises<T: Default>(&self, judge: impl FnOnce(&mut Promises) -> Result<T, Broken>) -> T {
         judge(&mut self.promises.lock()).unwrap_or_else(|broken| {
             self.broken.lock().get_or_insert(broken);
@@ -36,23 +36,23 @@ impl Scene {
         })
     }
 
-    /// The first promise that was not kept.
+    /// Returns the first invariant violation, if there was one.
     pub(super) fn broken(&self) -> Option<Broken> {
         self.broken.lock().clone()
     }
 
-    /// Something interesting happened.
+    /// Counts an interesting event for the coverage summary.
     pub(super) fn count(&self, what: &'static str) {
         self.record.lock().count(what);
     }
 
-    /// A line of the story, if it is told.
+    /// Appends a line to the event log, if one is kept.
     pub(super) fn tell(&self, line: impl FnOnce() -> String) {
         let now = self.agenda.now();
         self.record.lock().tell(|| format!("{:>10.3} ms  {}", now.as_secs_f64() * 1000.0, line()));
     }
 
-    /// Everything that was written down.
+    /// Takes the event counts and the event log.
     pub(super) fn take_record(&self) -> Record {
         std::mem::take(&mut *self.record.lock())
     }

@@ -1,12 +1,13 @@
-//! Leaves out of a history what it does not need to fail.
+//! Shrinks a failing plan by removing the parts that it does not need to fail.
 
 use super::history::play;
 use super::plan::{Plan, Work};
 
-/// Histories that are played at most.
+/// Maximum number of histories run while shrinking one plan.
 const MOST_PLAYS: u32 = 1_500;
 
-/// The plan with as few steps and faults as possible. It fails, too, if the given one does; perhaps for another reason.
+/// Returns the plan with as few steps and faults as possible. If the given plan fails, the result fails too, though
+/// possibly for another reason.
 pub(super) fn shrink(plan: Plan) -> Plan {
     Smallest::new(plan, |plan| play(plan, false).0.is_err()).shrink(|smallest| {
         let mut has_shrunk = smallest.calm_down();
@@ -28,7 +29,7 @@ impl<P: Clone> Smallest<P> {
         Smallest { plan, fails, plays: 0 }
     }
 
-    /// Goes through all changes again and again, until none is left that can be kept.
+    /// Applies `change` repeatedly until it no longer shrinks the plan or the limit of runs is reached.
     pub(super) fn shrink(mut self, change: fn(&mut Smallest<P>) -> bool) -> P {
         loop {
             let before = self.plays;
@@ -53,12 +54,12 @@ impl<P: Clone> Smallest<P> {
         fails
     }
 
-    /// Halves first, then ever smaller pieces, down to single ones.
+    /// Tries to remove ranges of elements: halves first, then ever smaller ranges, down to single elements.
     pub(super) fn leave_out(&mut self, len: fn(&P) -> usize, remove: fn(&mut P, std::ops::Range<usize>)) -> bool {
         let mut has_shrunk = false;
         let mut piece = len(&self.plan).div_ceil(2);
         while piece > 0 {
-            // From the end: what comes late is needed least.
+            // Start at the end, because late elements are the least likely to be needed.
             let mut end = len(&self.plan);
             while end > 0 {
                 let start = end.saturating_sub(piece);
@@ -72,7 +73,7 @@ impl<P: Clone> Smallest<P> {
 }
 
 impl Smallest<Plan> {
-    /// Good weather.
+    /// Tries to turn off each kind of random network fault.
     fn calm_down(&mut self) -> bool {
         let weather = self.plan.weather;
         let mut has_shrunk = weather.breaks > 0.0 && self.try_change(|plan| plan.weather.breaks = 0.0);
@@ -81,7 +82,7 @@ impl Smallest<Plan> {
         has_shrunk
     }
 
-    /// One entry instead of many.
+    /// Tries to reduce each add step to one small entry.
     fn add_less(&mut self) -> bool {
         let mut has_shrunk = false;
         for place in 0..self.plan.steps.len() {

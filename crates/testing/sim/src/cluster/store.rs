@@ -1,4 +1,4 @@
-//! A client's session with the metadata store: far away, sometimes out of reach, sometimes without an answer.
+//! A simulated client's session with the metadata store, with latency, outages and lost responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::broken::Broken;
 use crate::executor;
 use crate::streams::stream;
 
-/// One client's view of the product's store in memory.
+/// One client's view of the product's in-memory store, through an unreliable connection.
 pub(super) struct Store {
     client: usize,
     scene: Scene,
@@ -37,28 +37,28 @@ struct Way {
     blocked_until: Moment,
 }
 
-/// What becomes of a call.
+/// What happens to a call on the network.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Passage {
     Through,
     NeverSent,
-    /// It took effect, or did not reach the server; nobody tells.
+    /// The request reaches the server, but its response is lost.
     AnswerLost,
-    /// It takes effect when its caller has given it up, so long after that.
+    /// The call takes effect this long after its caller has timed out.
     Late(Duration),
 }
 
-/// How long after its caller has given it up a write may take effect.
+/// Maximum time by which a write may take effect after its caller has timed out.
 pub(super) const LATEST_WRITE: Duration = Duration::from_secs(1);
 
-/// Whoever writes is told that it is done.
+/// What an injected bug does to a write. In both cases the caller is told that the write succeeded.
 enum Mistake {
     Late,
     Swallowed,
 }
 
 impl Store {
-    /// `client`: its number, and that of its process.
+    /// Creates the view for a client. `client` is its number and the number of its process.
     pub(super) fn new(plan: &Plan, client: (usize, u32), scene: Scene, session: MemoryStore) -> Store {
         let weather = LocalWeather::new(plan.weather, stream(plan.seed, ("metadata", client)));
         let (patience, way) = (weather.patience(), Mutex::new(Way { weather, blocked_until: Moment::ZERO }));
@@ -70,12 +70,12 @@ impl Store {
         way.blocked_until = until.max(way.blocked_until);
     }
 
-    /// Whether somebody has cut the way to the servers.
+    /// Returns whether an injected fault currently blocks the connection to the servers.
     pub(super) fn is_cut_off(&self) -> bool {
         self.scene.agenda.now() < self.way.lock().blocked_until
     }
 
-    /// The session, as the servers have it.
+    /// Returns the session as the servers see it, bypassing the simulated network.
     pub(super) fn server(&self) -> &MemoryStore {
         &self.session
     }
@@ -88,7 +88,7 @@ impl Store {
         self.session.lose_session();
     }
 
-    /// Also ends the old one, if it is still there.
+    /// Starts a new session, after ending the old one if it still exists.
     pub(super) fn renew_session(&self) {
         self.session.lose_session();
         self.session.regain_session();
@@ -159,7 +159,8 @@ impl Store {
         self.scene.agenda.after(delay, Event::LateWrite(late));
     }
 
-    /// What a planted mistake makes of a write of an open ledger's metadata.
+    /// Returns how the injected bug alters this write, if it is one of an open ledger's metadata, and the `Stat` to
+    /// report.
     fn mistake(&self, path: &str, value: &Bytes, expected: Expected) -> Option<(Mistake, Stat)> {
         let planted = self.planted?;
         let Expected::Version(version) = expected else { return None };

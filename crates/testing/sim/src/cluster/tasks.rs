@@ -1,4 +1,4 @@
-//! Futures of many clients on one thread: whose turn it is, is drawn.
+//! An executor that runs the futures of many clients on one thread, in an order that the seed determines.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -9,20 +9,21 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Tasks with an output each. Unlike [`crate::Executor`] it polls only those that were woken: most of hundreds wait.
+/// A set of tasks, each with an output. Unlike [`crate::Executor`], it polls only woken tasks, because most of the
+/// hundreds of tasks are waiting.
 pub(super) struct Tasks<T> {
     running: BTreeMap<u64, Task<T>>,
     woken: Arc<Woken>,
     next: u64,
 }
 
-/// What came of letting one task run.
+/// The result of polling one task.
 pub(super) enum Step<T> {
-    /// It waits again.
+    /// The task is pending again.
     Ran,
-    /// It came to its end.
+    /// The task has finished.
     Ended(T),
-    /// There was none: all wait.
+    /// No task was woken.
     Idle,
 }
 
@@ -56,7 +57,7 @@ impl<T> Default for Tasks<T> {
 }
 
 impl<T> Tasks<T> {
-    /// Takes a task of a client; it begins with the next [`Tasks::run`].
+    /// Adds a task of a client. It starts with the next [`Tasks::run`].
     pub(super) fn spawn(&mut self, client: usize, future: impl Future<Output = T> + 'static) {
         let task = self.next;
         self.next += 1;
@@ -65,7 +66,7 @@ impl<T> Tasks<T> {
         self.running.insert(task, Task { client, future: Box::pin(future), waker });
     }
 
-    /// Runs woken tasks until one of them ends; `None`: all wait.
+    /// Runs woken tasks until one of them finishes. Returns `None` if all are waiting.
     pub(super) fn run(&mut self, scheduling: &mut SmallRng) -> Option<T> {
         loop {
             match self.step(scheduling) {
@@ -76,7 +77,7 @@ impl<T> Tasks<T> {
         }
     }
 
-    /// Lets one of the woken tasks run once.
+    /// Polls one randomly chosen woken task once.
     pub(super) fn step(&mut self, scheduling: &mut SmallRng) -> Step<T> {
         loop {
             let task = {
@@ -88,7 +89,7 @@ impl<T> Tasks<T> {
                     _ => woken.swap_remove(scheduling.random_range(0..choices)),
                 }
             };
-            // Gone with its client, or ended before somebody woke it.
+            // The task was killed with its client, or finished before this wake-up.
             let Some(found) = self.running.get_mut(&task) else { continue };
             return match found.future.as_mut().poll(&mut Context::from_waker(&found.waker)) {
                 Poll::Ready(output) => {
@@ -100,7 +101,7 @@ impl<T> Tasks<T> {
         }
     }
 
-    /// The client's process is gone, and all it was doing.
+    /// Drops all tasks of a client whose process was killed.
     pub(super) fn kill(&mut self, client: usize) {
         self.running.retain(|_, task| task.client != client);
     }

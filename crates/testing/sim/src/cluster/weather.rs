@@ -1,4 +1,4 @@
-//! What networks are like when nobody breaks them on purpose.
+//! Network conditions: the random delays and failures that occur in addition to the planned faults.
 
 use std::time::Duration;
 
@@ -7,27 +7,28 @@ use rand::rngs::SmallRng;
 
 use super::agenda::Moment;
 
-/// What may happen to a message at any time. Troubles come in bad spells: in a good one, messages take no more than their usual time.
+/// The delays and failure rates of the network. Good and bad periods alternate: faults occur only in bad ones, and in
+/// good ones every message takes its usual time.
 #[derive(Clone, Copy, Debug)]
 pub struct Weather {
-    /// The usual delay of a message, at most.
+    /// Upper bound of the usual delay of a message, in microseconds.
     pub delay_us: u64,
-    /// The share of messages that take up to a thousand times as long.
+    /// Fraction of messages that take up to a thousand times the usual delay.
     pub stragglers: f64,
-    /// The share of requests to bookies behind which the connection breaks.
+    /// Fraction of requests to bookies after which the connection breaks.
     pub breaks: f64,
-    /// The share of calls to the metadata store that fail.
+    /// Fraction of calls to the metadata store that fail.
     pub metadata_failures: f64,
-    /// After so long without an answer, a client gives up a request.
+    /// The clients' request timeout.
     pub patience: Duration,
 }
 
-/// The weather on one way, which has a randomness of its own, so that a fault elsewhere changes nothing here.
+/// The conditions on one route. Each route has its own random stream, so that a fault elsewhere changes nothing here.
 pub(super) struct LocalWeather {
     weather: Weather,
     pub(super) rng: SmallRng,
     is_bad: bool,
-    /// The end of this spell; `None`: nothing bad comes any more.
+    /// The end of the current good or bad period. `None` if there will be no more bad periods.
     changes_at: Option<Moment>,
 }
 
@@ -40,7 +41,7 @@ impl LocalWeather {
         self.weather.patience
     }
 
-    /// For good.
+    /// Ends the bad periods permanently.
     pub(super) fn calm(&mut self) {
         (self.is_bad, self.changes_at) = (false, None);
     }
@@ -62,7 +63,7 @@ impl LocalWeather {
     fn happens(&mut self, now: Moment, chance: f64) -> bool {
         while let Some(changes_at) = self.changes_at.filter(|changes_at| *changes_at <= now) {
             self.is_bad = !self.is_bad;
-            // Long enough for a second request to fail behind the first, which was given up.
+            // A period can be long enough for a second request to fail after the first one has timed out.
             let longest = self.weather.patience.as_secs_f64() * if self.is_bad { 4.0 } else { 8.0 };
             self.changes_at = Some(changes_at + Duration::from_secs_f64(self.rng.random_range(0.001..longest)));
         }

@@ -1,4 +1,4 @@
-//! The shell around the product's writer: performs its effects and hands it the answers.
+//! The simulated driver of the product's ledger writer: performs its effects and feeds it the responses.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,18 +14,18 @@ use super::planted::Planted;
 use super::scene::Scene;
 use crate::broken::promise;
 
-/// What bookies have answered to writers. Clones see the same post.
+/// The bookies' responses to all writers. Clones share the same queue.
 #[derive(Clone, Default)]
 pub(super) struct Post(Arc<Mutex<VecDeque<(usize, AddDone)>>>);
 
 impl Post {
-    /// The next answer, and the number that its ledger has in the plan.
+    /// Returns the next response with the number of its ledger in the plan.
     pub(super) fn next(&self) -> Option<(usize, AddDone)> {
         self.0.lock().pop_front()
     }
 }
 
-/// Takes what is answered to one writer.
+/// Puts the responses for one writer into the shared queue.
 struct Inbox {
     post: Post,
     ledger: usize,
@@ -37,7 +37,7 @@ impl AddSink for Inbox {
     }
 }
 
-/// A ledger that is being written.
+/// The driver of one ledger that is being written.
 pub(super) struct Writing {
     pub(super) client: usize,
     pub(super) ledgers: Arc<Ledgers>,
@@ -48,9 +48,9 @@ pub(super) struct Writing {
     planted: Option<Planted>,
 }
 
-/// What is to be done for a writer.
+/// An action that the history has to perform for a writer.
 pub(super) enum Wish {
-    /// An entry was confirmed: enough bookies must hold it.
+    /// Check that enough bookies store this newly confirmed entry.
     Check(EntryId),
     Seal {
         last_entry: EntryId,
@@ -60,7 +60,7 @@ pub(super) enum Wish {
 }
 
 impl Writing {
-    /// `number`: of the ledger in the plan.
+    /// Creates the driver. `number` is the ledger's number in the plan.
     pub(super) fn new(
         (client, number): (usize, usize),
         ledgers: Arc<Ledgers>,
@@ -75,7 +75,7 @@ impl Writing {
         self.writer.ledger()
     }
 
-    /// Whether successors are to be looked for again after a while.
+    /// Returns whether the writer has failed ensemble slots, for which replacement bookies must be sought again later.
     pub(super) fn has_vacancies(&self) -> bool {
         self.writer.has_vacancies() && !self.writer.is_fenced()
     }
@@ -102,7 +102,7 @@ impl Writing {
     }
 
     pub(super) fn succeeded(&mut self, succession: Succession) -> Vec<Wish> {
-        self.scene.tell(|| format!("client {}: successors for ledger {}: {succession:?}", self.client, self.ledger()));
+        self.scene.tell(|| format!("client {}: replacement bookies for ledger {}: {succession:?}", self.client, self.ledger()));
         match &succession {
             Succession::Superseded => self.scene.count("too late to replace a bookie"),
             Succession::Found(successors) if successors.is_empty() => self.scene.count("nobody takes over"),
@@ -149,10 +149,10 @@ impl Writing {
                     }
                 }
                 WriterEffect::ChangeEnsemble(change) => {
-                    self.scene.tell(|| format!("client {client} looks for successors for ledger {ledger}: {change:?}"));
+                    self.scene.tell(|| format!("client {client} looks for replacement bookies for ledger {ledger}: {change:?}"));
                     wishes.push(Wish::Replace(self.seats.vacancies(&change)));
                 }
-                WriterEffect::TellLac(_) => unreachable!("nobody asks for it"),
+                WriterEffect::TellLac(_) => unreachable!("the simulation never requests an explicit LAC"),
                 WriterEffect::Seal { last_entry, length } => wishes.push(Wish::Seal { last_entry, length }),
             }
         }

@@ -1,4 +1,4 @@
-//! A copy of the node's data, taken while it works.
+//! Backups of a node's data, taken while it is running.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,10 +13,11 @@ use crate::broken::Broken;
 use crate::harness::{Record, Subject};
 use crate::sorted_writes::SortedWrites;
 
-/// Histories of a node of which copies are taken at any time; each of them keeps what was promised before it was begun.
+/// A node workload during which backups are taken at random times. Each backup must contain everything that was
+/// acknowledged before it began.
 pub struct CopiedHistory;
 
-/// The log's part is still being copied; that of the metadata store is there.
+/// A backup in progress: the metadata store has been copied, and the log is still being copied.
 pub(super) struct Copying {
     log: LogCopy,
     disk: SimDisk,
@@ -38,7 +39,8 @@ impl Subject for CopiedHistory {
 }
 
 impl Node<'_> {
-    /// Begins a copy, or copies the next segment and, behind the last one, looks what the copy is worth.
+    /// Advances the backup: may start one, copies the next segment, or after the last segment checks the copy against
+    /// the model.
     pub(super) fn copy_on(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
         let Some(mut copying) = self.copying.take() else {
             if rng.random_bool(0.1) {
@@ -53,7 +55,7 @@ impl Node<'_> {
                 let Copying { disk, mut promises, .. } = copying;
                 let mut record = Record::default();
                 NodeHistory::live(&disk.after_crash(rng.random()), &mut promises, rng, 0, &mut record)
-                    .map_err(|Broken(why)| Broken(format!("of a copy: {why}")))?;
+                    .map_err(|Broken(why)| Broken(format!("in a backup: {why}")))?;
                 self.count("copied");
             }
         }
@@ -64,7 +66,7 @@ impl Node<'_> {
         let disk = SimDisk::new(rng.random());
         let bookie = &self.machine.bookie;
         let cut = self.machine.store.copy(|| {
-            // Between the two cuts the log goes on.
+            // The log keeps committing between the snapshot of the metadata store and that of the log.
             bookie.commit();
             bookie.copy()
         });

@@ -1,4 +1,4 @@
-//! What producers, consumers, operators and the clock do.
+//! The random workload of a node: the actions of producers, consumers, operators and the clock.
 
 use managed_ledger::{Ack, CursorId, Effects, InitialPosition, ManagedLedger, NewCursor, NewEntry, Position};
 use rand::Rng;
@@ -9,7 +9,7 @@ use crate::broken::Broken;
 use crate::promises::AckedBits;
 
 impl Node<'_> {
-    /// One thing that a producer, a consumer, an operator or the clock does.
+    /// Performs one random action of a producer, a consumer, an operator or the clock.
     pub(super) fn step(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
         let topic = rng.random_range(0..TOPICS);
         match rng.random_range(0..100) {
@@ -19,7 +19,7 @@ impl Node<'_> {
             66..68 => self.delete_cursor(topic, rng)?,
             68..70 => self.seek(topic, rng)?,
             70..80 => {
-                // Mostly a moment, sometimes past the rollover time.
+                // Usually advance the clock a little, and sometimes past the rollover time.
                 let ms = if rng.random_bool(0.1) { 70_000 } else { rng.random_range(1..300) };
                 self.tick_all(ms)?;
             }
@@ -64,7 +64,7 @@ impl Node<'_> {
         Ok(())
     }
 
-    /// A cursor of the topic that exists, drawn.
+    /// Picks a random existing cursor of the topic.
     fn some_cursor(&mut self, topic: u32, rng: &mut SmallRng) -> Option<(CursorId, String)> {
         let cursors: Vec<String> = self.promise(topic).cursors().into_iter().collect();
         if cursors.is_empty() {
@@ -116,7 +116,7 @@ impl Node<'_> {
         };
         let end = managed_ledger.last_confirmed();
         self.promise(topic).creating_cursor(&cursor, start);
-        self.tell(|| format!("topic {topic}: create {cursor} {initial:?} behind {start}"));
+        self.tell(|| format!("topic {topic}: create {cursor} {initial:?} after {start}"));
         let new = NewCursor {
             name: cursor.clone(),
             initial,
@@ -147,7 +147,7 @@ impl Node<'_> {
         let positions: Vec<Position> = self.promise(topic).present().map(|(position, _)| position).collect();
         let kept: Vec<Position> = positions.into_iter().filter(|position| *position > start).collect();
         let Some(to) = kept.get(rng.random_range(0..8)).copied() else { return Ok(()) };
-        // Receipts on their way would be about what is taken back.
+        // Wait for the cursor's pending receipts, because they would refer to acknowledgements that the seek revokes.
         let is_of_cursor = |(of, _): &(u32, u64), request: &Request| *of == topic && request.is_about(&cursor);
         self.turn_until(rng, |node| !node.open.iter().any(|(key, request)| is_of_cursor(key, request)))?;
         self.tell(|| format!("topic {topic}: seek {cursor} to {to}"));
@@ -156,7 +156,7 @@ impl Node<'_> {
         let now = self.now();
         let mut out = Effects::new();
         self.managed_ledger(topic).reset_cursor(now, id, to, Some(token), &mut out);
-        // Further on, if that ledger is being trimmed.
+        // The cursor ends up further on if the target's ledger is being trimmed.
         let reached = self.managed_ledger(topic).mark_delete(id).unwrap_or(to);
         let Some(to_token) = self.promise(topic).last_token_at(reached.max(to)) else { return Ok(()) };
         self.promise(topic).seeking(&cursor, to_token);

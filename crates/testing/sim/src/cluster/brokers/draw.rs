@@ -1,4 +1,4 @@
-//! Draws the plan of a seed.
+//! Generates a random plan with brokers from a seed.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use rand::seq::IndexedRandom;
 use topics::SubscriptionType;
 
 use super::super::machine::Crash;
-use super::super::plan::{Cut, Fault, Plan as Surroundings, PlannedFault};
+use super::super::plan::{Cut, Fault, Plan as ClusterPlan, PlannedFault};
 use super::super::weather::Weather;
 use super::plan::{Acks, Plan, Step, SubscriptionPlan, TopicPlan, Work};
 use crate::streams::stream;
 
-/// The time in which steps and faults begin: several sessions long.
+/// Length of the period in which steps and faults begin. It spans several session timeouts.
 const SPAN_MS: u64 = 25_000;
 
 impl Plan {
-    /// The history of a seed.
+    /// Generates the plan for a seed.
     pub fn draw(seed: u64) -> Plan {
         let mut shape = stream(seed, "shape of brokers");
         let (brokers, bookies) = (shape.random_range(2..=3), shape.random_range(3..=4));
@@ -33,7 +33,7 @@ impl Plan {
         let steps = draw_steps(&mut stream(seed, "work of brokers"), &moments, &topics);
         let faults = draw_faults(&mut stream(seed, "faults of brokers"), &moments, brokers, bookies);
         let around =
-            Surroundings { seed, clients: brokers, bookies, weather, steps: Vec::new(), faults, planted: None };
+            ClusterPlan { seed, clients: brokers, bookies, weather, steps: Vec::new(), faults, planted: None };
         Plan { around, shards: shape.random_range(1..=2), topics, steps, planted: None }
     }
 }
@@ -42,7 +42,7 @@ fn ms(range: std::ops::Range<u64>, rng: &mut SmallRng) -> Duration {
     Duration::from_micros(rng.random_range(range.start * 1_000..range.end * 1_000))
 }
 
-/// Close to one of the moments at which much happens at once.
+/// Picks a time that is usually just after one of `moments`, so that events coincide.
 fn near(moments: &[Duration], rng: &mut SmallRng) -> Duration {
     let moment = *moments.choose(rng).expect("there is at least one");
     match rng.random_range(0..4) {
@@ -108,7 +108,8 @@ fn draw_steps(rng: &mut SmallRng, moments: &[Duration], topics: &[TopicPlan]) ->
 
 fn draw_faults(rng: &mut SmallRng, moments: &[Duration], brokers: usize, bookies: usize) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
-    // Each kind is on or off: what happens always hides what happens with it only now and then.
+    // Each kind of fault is enabled only in some histories, because a fault that is always present can mask bugs in
+    // other combinations.
     for kind in 0..8 {
         let times = if rng.random_bool(0.3) { rng.random_range(1..=2) } else { 0 };
         for _ in 0..times {
@@ -127,7 +128,7 @@ fn draw_faults(rng: &mut SmallRng, moments: &[Duration], brokers: usize, bookies
                 }
                 _ => Fault::Disconnect { client, bookie },
             };
-            // What happens to brokers matters when it takes as long as their sessions.
+            // Broker faults matter when they last about as long as the session timeout.
             let longest =
                 *if kind < 3 { [500, 5_000, 12_000] } else { [50, 500, 3_000] }.choose(rng).expect("a choice");
             faults.push(PlannedFault { at: near(moments, rng), lasts: ms(1..longest, rng), fault });

@@ -1,4 +1,4 @@
-//! Many histories, and what is left of one that breaks a promise.
+//! Runs the history of a seed with brokers, and shrinks it if it violates an invariant.
 
 use super::super::explore::{Survey, Violation};
 use super::super::history::Outcome;
@@ -8,7 +8,8 @@ use super::plan::Plan;
 use super::planted::Planted;
 
 impl Survey {
-    /// Of histories of brokers: a topic moved, or an owner was fenced.
+    /// Creates the coverage summary for histories with brokers. A history counts if a topic moved or an owner was
+    /// fenced.
     pub fn of_brokers() -> Survey {
         Survey::new(
             &["topic moved to another broker", "writer hears that it is fenced"],
@@ -17,10 +18,10 @@ impl Survey {
     }
 }
 
-/// Plays the history of a seed; with a mistake in it, if one is planted.
+/// Runs the history of a seed, optionally with an injected bug.
 ///
 /// # Errors
-/// A promise was broken: what is left of the history, with its story.
+/// An invariant was violated. The error has the shrunk plan and its event log.
 pub fn explore(seed: u64, planted: Option<Planted>) -> Result<Outcome, Box<Violation<Plan>>> {
     let plan = Plan::draw(seed).with(planted);
     play(&plan, false).0.map_err(|_| Violation::tell(seed, shrink(plan), play))

@@ -1,4 +1,4 @@
-//! Plays a plan: one event after the other, and after each of them whatever it set going.
+//! The event loop of a history with brokers: processes one event at a time, and then runs all work that it triggered.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,7 +14,7 @@ use super::super::history::{Outcome, play_on};
 use super::super::machine::{Crash, Machine};
 use super::super::network::{Direction, Network};
 use super::super::plan::Fault;
-use super::super::promises::Promises as LedgerPromises;
+use super::super::promises::Promises as LedgerModel;
 use super::super::scene::Scene;
 use super::super::store::{LATEST_WRITE, Store};
 use super::super::tasks;
@@ -32,9 +32,9 @@ mod users;
 
 use self::doors::{Door, Opened};
 
-/// Plays a history to its end, or until a promise is broken. `story`: whether it is written down.
+/// Runs a plan to its end or to the first violated invariant. With `keep_log`, the event log is returned too.
 pub fn play(plan: &Plan, story: bool) -> (Result<Outcome, Broken>, Vec<String>) {
-    play_on(LedgerPromises::of_strangers(), story, |scene| History::new(plan, scene).live())
+    play_on(LedgerModel::of_strangers(), story, |scene| History::new(plan, scene).live())
 }
 
 struct History<'a> {
@@ -42,10 +42,10 @@ struct History<'a> {
     scene: Scene,
     network: Network,
     machines: Vec<Machine>,
-    /// Holds the tree that the brokers' sessions are on.
+    /// Keeps alive the in-memory metadata tree that the brokers' sessions share.
     root: Arc<MemoryStore>,
     seats: Vec<Seat>,
-    /// Sessions of brokers that were killed: the metadata store does not know yet.
+    /// Sessions of killed brokers that have not expired yet, with the time of their last heartbeat.
     ghosts: Vec<(Moment, Arc<Store>)>,
     links: Vec<Link>,
     doors: BTreeMap<Connection, Door>,
@@ -54,26 +54,26 @@ struct History<'a> {
     trace: DefaultHasher,
 }
 
-/// The place of one broker.
+/// One broker of the cluster, whose process can be killed and restarted.
 struct Seat {
     lives: u32,
     process: Option<Process>,
-    /// By the metadata store.
+    /// When the metadata store last received a heartbeat from this broker.
     heard_at: Moment,
     has_expired: bool,
 }
 
-/// What a broker's task ends with.
+/// The output of a broker's task.
 pub(super) enum Ended {
     Opened { connection: Connection, result: Result<Opened, Option<usize>> },
     Shard,
     Nothing,
 }
 
-/// How often brokers tell the metadata store that they are there.
+/// Interval of the brokers' heartbeats to the metadata store.
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
-/// Time enough for everybody to get to an end once nothing is broken any more.
+/// Time within which all clients must finish once all faults are healed.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 impl<'a> History<'a> {
@@ -99,7 +99,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// The planned part, then everybody gets what he waits for, then all machines lose power and everything is read.
+    /// Runs the plan, waits for all clients to finish, cuts the power of all machines, and then reads everything back.
     fn live(&mut self) -> Result<u64, Broken> {
         executor::run(ledger::initialize(&*self.root, "sim"), 1, || ())
             .expect("a store in memory answers at once")
@@ -120,7 +120,7 @@ impl<'a> History<'a> {
             self.happen(event)?;
         }
 
-        self.scene.tell(|| "everything is in order again".to_owned());
+        self.scene.tell(|| "all faults are healed".to_owned());
         self.network.calm();
         self.running().for_each(|process| process.client.store.calm());
         self.converge()?;
@@ -154,16 +154,16 @@ impl<'a> History<'a> {
         self.seats.iter().filter_map(|seat| seat.process.as_ref())
     }
 
-    /// Goes on until everybody has got what he waits for, and a little longer.
+    /// Runs until late writes and session expiries are over and all clients have finished.
     fn converge(&mut self) -> Result<(), Broken> {
         let began = self.scene.agenda.now();
-        // Whatever was still on its way arrives, and sessions that are over end.
+        // Wait at least until delayed requests have arrived and dead sessions have expired.
         let soonest = began + LATEST_WRITE + SESSION + self.plan.around.weather.patience;
         loop {
             let event = self.scene.agenda.next(began + PATIENCE);
             let Some(event) = event else {
-                let what = self.open_wish().unwrap_or_else(|| "somebody".to_owned());
-                return Err(Broken(format!("everything is in order again, but {what} waits for ever")));
+                let what = self.open_wish().unwrap_or_else(|| "a client".to_owned());
+                return Err(Broken(format!("all faults are healed, but {what} never completes")));
             };
             let may_end = matches!(event, Event::Traffic(Traffic::Heartbeats)) && self.scene.agenda.now() >= soonest;
             self.happen(event)?;
@@ -173,7 +173,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// One event and all that follows from it at once.
+    /// Processes one event and all work that it triggers at the same instant.
     fn happen(&mut self, event: Event) -> Result<(), Broken> {
         let now = self.scene.agenda.now();
         if let Some(broker) = event.client()
@@ -211,7 +211,7 @@ impl<'a> History<'a> {
             Event::Deadline(route) => self.network.give_up_late(route),
             Event::Broken(route) => self.network.notice_break(route),
             Event::Committed { bookie, life } => self.machines[bookie].committed(life),
-            // Who waited may be gone.
+            // The sleeping task may have been dropped.
             Event::Alarm { wake, .. } => drop(wake.send(())),
             Event::LateWrite(write) => write(),
             Event::Traffic(Traffic::ToBroker { broker, from, word }) => self.told_broker(broker, from, word),
@@ -222,7 +222,7 @@ impl<'a> History<'a> {
         self.settle()
     }
 
-    /// Lets everybody go on who has heard something.
+    /// Runs the brokers' woken tasks until all are idle.
     fn settle(&mut self) -> Result<(), Broken> {
         let now = self.scene.agenda.now();
         let mut is_quiet = false;
@@ -248,13 +248,13 @@ impl<'a> History<'a> {
     fn ended(&mut self, broker: usize, ended: Ended) -> Result<(), Broken> {
         match ended {
             Ended::Opened { connection, result } => self.opened(broker, connection, result),
-            Ended::Shard => return Err(Broken(format!("a shard of broker {broker} ends by itself"))),
+            Ended::Shard => return Err(Broken(format!("a shard of broker {broker} exited unexpectedly"))),
             Ended::Nothing => {}
         }
         Ok(())
     }
 
-    /// A step of the plan.
+    /// Starts a step of the plan.
     fn begin(&mut self, work: Work) {
         self.scene.tell(|| format!("{work:?}"));
         match work {
@@ -275,7 +275,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Who owns the topic's bundle by his own account.
+    /// Returns the broker that considers itself the owner of the topic's bundle.
     fn owner(&self, topic: usize) -> Option<&Process> {
         let bundle = bundle(topic).to_string();
         self.running().find(|process| process.ownership.owned_bundles().contains(&bundle))
@@ -283,13 +283,14 @@ impl<'a> History<'a> {
 
     fn take_away(&mut self, topic: usize) {
         let Some(owner) = self.owner(topic) else { return };
-        // Until its session is over, too: it hears of nothing else.
+        // Cut the owner off from the metadata store until its session has expired, so that it does not see the
+        // deletion.
         owner.client.store.block(self.scene.agenda.now() + SESSION + 2 * HEARTBEAT);
         let path = bundle(topic).owner_path();
-        // It may be gone already.
+        // The node may have been deleted already.
         drop(executor::run(self.root.delete(&path, Expected::Any), 1, || ()));
         self.promises.taken_away(topic);
-        // One of its users finds the next owner.
+        // Reconnect one consumer, whose lookup gives the topic its next owner.
         if let Some(link) = self.links.iter().position(|link| link.topic == topic && link.subscription().is_some()) {
             self.reconnect(link, Duration::ZERO);
         }
@@ -340,7 +341,7 @@ impl<'a> History<'a> {
         self.network.forget_client(broker);
     }
 
-    /// What the metadata store hears, and what follows from it.
+    /// Simulates one round of heartbeats, which suspends, expires or renews the brokers' sessions.
     fn heartbeats(&mut self) {
         let now = self.scene.agenda.now();
         self.scene.agenda.after(HEARTBEAT, Event::Traffic(Traffic::Heartbeats));
@@ -352,13 +353,13 @@ impl<'a> History<'a> {
             if runs && !store.is_cut_off() {
                 seat.heard_at = now;
                 if std::mem::take(&mut seat.has_expired) {
-                    self.scene.tell(|| format!("broker {broker} hears that its session is over"));
+                    self.scene.tell(|| format!("broker {broker} learns that its session has expired"));
                     store.renew_session();
                 } else {
                     store.server().suspend_session(false);
                 }
             } else if silence >= SESSION && !seat.has_expired {
-                self.scene.tell(|| format!("the session of broker {broker} is over"));
+                self.scene.tell(|| format!("the session of broker {broker} expires"));
                 self.scene.count("session expired");
                 seat.has_expired = true;
                 store.server().expire_session();
@@ -368,7 +369,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// What is not as it should be in the end; `None`: everybody has what he wanted.
+    /// Describes the first client or message that is not finished yet, or returns `None` if all are.
     fn open_wish(&self) -> Option<String> {
         for (number, link) in self.links.iter().enumerate() {
             let is_open = match &link.role {

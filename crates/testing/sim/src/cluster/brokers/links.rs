@@ -1,4 +1,4 @@
-//! Producers and consumers as their applications see them, each with a connection of its own.
+//! Links. A link is one simulated producer, consumer or reader with its own connection to a broker.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,22 +13,22 @@ use crate::streams::stream;
 pub(super) struct Link {
     pub(super) topic: usize,
     pub(super) role: Role,
-    /// Of the present connection; what comes over an earlier one is passed over.
+    /// Number of the current connection. Replies on earlier connections are ignored.
     pub(super) number: u32,
     pub(super) state: State,
-    /// Who is at the other end, if there is one.
+    /// The broker of the current connection, if there is one.
     pub(super) asks: usize,
-    /// Whom it was told to ask next.
+    /// The broker to which the last lookup redirected this link.
     pub(super) told: Option<usize>,
     pub(super) has_been_open: bool,
     pub(super) rng: SmallRng,
-    /// When what was said last gets to the broker, and the other way round: nothing overtakes what was said before.
+    /// Arrival time of the last delivery to the broker and to the client, which keeps each direction in order.
     pub(super) last_arrival: [Moment; 2],
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
-    /// Will try again.
+    /// The link has no connection and will try again.
     Away,
     Asking,
     Open,
@@ -38,33 +38,33 @@ pub(super) enum Role {
     Producer {
         /// The next message's number.
         next: u64,
-        /// Without a receipt, oldest first.
+        /// Messages that have no receipt yet, oldest first.
         waiting: VecDeque<Message>,
     },
     Consumer {
-        /// Its number in the plan.
+        /// Index of the subscription in the topic's plan.
         subscription: usize,
         name: String,
         plan: SubscriptionPlan,
-        /// Messages it is done with since it allowed more.
+        /// Messages processed since the consumer last sent permits.
         done: u32,
-        /// Acknowledgements without an answer, by request.
+        /// Positions of the acknowledgements that have no response yet, by request id.
         asked: BTreeMap<u64, Position>,
         next_request: u64,
     },
-    /// Reads everything when all is over.
+    /// Reads the whole topic at the end of the history.
     Reader { read: BTreeMap<Position, Message> },
 }
 
 impl TopicPlan {
-    /// Users of the topic.
+    /// Returns the number of producers and consumers of the topic.
     pub(super) fn links(&self) -> usize {
         self.producers + self.subscriptions.iter().map(|subscription| subscription.consumers).sum::<usize>()
     }
 }
 
 impl Plan {
-    /// All users of all topics: of each, the producers first.
+    /// Creates the links of all topics, with each topic's producers first.
     pub(super) fn draw_links(&self) -> Vec<Link> {
         let mut links = Vec::new();
         for (topic, plan) in self.topics.iter().enumerate() {
@@ -102,7 +102,7 @@ impl Link {
         }
     }
 
-    /// The subscription that it belongs to, by topic and number.
+    /// Returns the topic index and subscription index of a consumer.
     pub(super) fn subscription(&self) -> Option<(usize, usize)> {
         match self.role {
             Role::Consumer { subscription, .. } => Some((self.topic, subscription)),

@@ -1,9 +1,10 @@
-//! Brokers on such a cluster, and those who publish to their topics and consume from them.
+//! Simulates brokers on a BookKeeper cluster, with producers and consumers of their topics.
 //!
-//! A seed draws a [`Plan`]; [`play`] plays it. The brokers are the product's: its shards ([`topics::run_shard`]) on a clock of the
-//! history's, and its [`tenancy::OwnershipShell`]. Only the doors are played: connections, and the few lines between a lookup and a
-//! shard.
-//! Read first: [`Plan`], `promises.rs` (what has to hold), `history.rs` (the order of things).
+//! A seed generates a [`Plan`], and [`play`] runs it. The brokers are product code: the shards ([`topics::run_shard`])
+//! on virtual time, and the [`tenancy::OwnershipShell`]. Only the listeners are simulated: the connections, and the few
+//! lines between a lookup and a shard.
+//!
+//! Read [`Plan`] first, then `model.rs` (the invariants) and `history.rs` (the event loop).
 
 mod draw;
 mod explore;

@@ -1,60 +1,63 @@
-//! One history in advance: which topics there are, who uses them, what operators do.
+//! The plan of a history with brokers: its topics, their producers and consumers, and the operators' actions.
 
 use std::time::Duration;
 
 use topics::SubscriptionType;
 
-use super::super::plan::Plan as Surroundings;
+use super::super::plan::Plan as ClusterPlan;
 use super::planted::Planted;
 
-/// Everything that happens in a history, but for what follows from it.
+/// The inputs of one history. Everything else that happens follows from them.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Bookies, networks, and what goes wrong. Its clients are the brokers; it has no steps.
-    pub around: Surroundings,
-    /// Of each broker.
+    /// The bookies, network conditions and faults. The clients of this plan are the brokers, and it has no steps.
+    pub around: ClusterPlan,
+    /// Number of shards per broker.
     pub shards: usize,
     pub topics: Vec<TopicPlan>,
     pub steps: Vec<Step>,
-    /// A mistake that the history should show.
+    /// A deliberate bug that the history should detect.
     pub planted: Option<Planted>,
 }
 
-/// Each topic has a namespace of its own, with one bundle.
+/// One topic of a plan. Each topic has its own namespace with one bundle.
 #[derive(Clone, Debug)]
 pub struct TopicPlan {
-    /// What is acknowledged by all stays: the end of the history reads everything.
+    /// Whether retention is unlimited, so that the whole topic can be read at the end of the history.
     pub keeps_all: bool,
     pub deduplicates: bool,
     pub producers: usize,
     pub subscriptions: Vec<SubscriptionPlan>,
 }
 
+/// One subscription of a topic, with its consumers.
 #[derive(Clone, Copy, Debug)]
 pub struct SubscriptionPlan {
     pub kind: SubscriptionType,
     pub consumers: usize,
     pub acks: Acks,
-    /// Messages that a consumer takes without having acknowledged one.
+    /// Number of messages that a consumer accepts before it has acknowledged any.
     pub permits: u32,
 }
 
 /// How consumers acknowledge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Acks {
-    /// One by one, and they want to know when each is stored.
+    /// Individually, with a receipt when each acknowledgement is durable.
     WithReceipts,
     WithoutReceipts,
-    /// All up to a message, with a receipt. Not where messages are shared out.
+    /// Cumulatively, with receipts. Not used for Shared and Key_Shared subscriptions.
     Cumulative,
 }
 
+/// One action of the workload and the virtual time at which it begins.
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
     pub at: Duration,
     pub work: Work,
 }
 
+/// An action of a producer or an operator. Topics and producers are given by their index in the plan.
 #[derive(Clone, Copy, Debug)]
 pub enum Work {
     Publish {
@@ -62,34 +65,34 @@ pub enum Work {
         producer: usize,
         messages: u32,
     },
-    /// The topic's bundle is given back by its owner, and goes to whoever is asked for it first.
+    /// The owner unloads the topic's bundle, which goes to the broker that gets the next lookup.
     Unload {
         topic: usize,
     },
-    /// Somebody deletes the node by which the topic's bundle is owned, while its owner cannot see the metadata: the next owner has to
-    /// fence him.
+    /// The ownership node of the topic's bundle is deleted while its owner cannot reach the metadata store, so the next
+    /// owner has to fence it.
     TakeAway {
         topic: usize,
     },
-    /// Its owner closes the topic, and opens it again when somebody wants it.
+    /// The owner closes the topic, and reopens it on the next request.
     Close {
         topic: usize,
     },
-    /// The connection of one user of a topic breaks; counted over all of them.
+    /// The connection of one producer or consumer breaks. `link` counts across all topics.
     Disconnect {
         link: usize,
     },
 }
 
 impl Plan {
-    /// The same history with a mistake in it.
+    /// Returns the same plan with this injected bug.
     pub fn with(mut self, planted: Option<Planted>) -> Plan {
         self.planted = planted;
         self.around.planted = planted.and_then(Planted::around_ledgers);
         self
     }
 
-    /// When the last step has begun and the last fault is over.
+    /// Returns the time at which the last step has begun and the last fault has ended.
     pub(super) fn end(&self) -> Duration {
         let steps = self.steps.iter().map(|step| step.at).max();
         steps.unwrap_or_default().max(self.around.end())

@@ -1,4 +1,4 @@
-//! Mistakes that are made on purpose, around the product's cores, so that a test knows that they would be found.
+//! Bugs that are injected on purpose around the product's state machines, to show that the simulation detects them.
 
 use std::sync::Arc;
 
@@ -6,36 +6,37 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use metadata::{CreateMode, Created, Expected, MetadataError, MetadataStore, Node, SessionWatch, Stat, Watch};
 
-use super::super::planted::Planted as AroundLedgers;
+use super::super::planted::Planted as LedgerBug;
 
-/// A mistake. Each lies outside of the cores: what gets to them, or comes from them, is changed on its way.
+/// A deliberate bug. The state machines are not changed; their inputs or outputs are altered instead.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Planted {
-    /// Bookies answer before their disk has synced.
+    /// Bookies respond before the fsync.
     AnswersBeforeSync,
-    /// A broker that opens a topic is told that the ledgers of the owner before are fenced, and they are not.
+    /// A broker that opens a topic is told that the previous owner's ledgers are fenced, although they are not.
     FenceIsNotPassedOn,
-    /// A broker takes a bundle that is another's for its own.
+    /// A broker treats a bundle that another broker owns as its own.
     TakesWhatIsOwned,
-    /// A subscription that shares keys out is opened as one that shares messages out.
+    /// A Key_Shared subscription is opened as a Shared one.
     ForgetsKeys,
 }
 
 impl Planted {
+    /// Every injected bug for histories with brokers.
     pub const ALL: [Planted; 4] =
         [Planted::AnswersBeforeSync, Planted::FenceIsNotPassedOn, Planted::TakesWhatIsOwned, Planted::ForgetsKeys];
 
-    /// Those of the bookies and the ways to them.
-    pub(super) fn around_ledgers(self) -> Option<AroundLedgers> {
+    /// Returns the matching bug of the ledger simulation, if this one concerns bookies or the routes to them.
+    pub(super) fn around_ledgers(self) -> Option<LedgerBug> {
         match self {
-            Planted::AnswersBeforeSync => Some(AroundLedgers::AnswersBeforeSync),
-            Planted::FenceIsNotPassedOn => Some(AroundLedgers::FenceIsNotPassedOn),
+            Planted::AnswersBeforeSync => Some(LedgerBug::AnswersBeforeSync),
+            Planted::FenceIsNotPassedOn => Some(LedgerBug::FenceIsNotPassedOn),
             _ => None,
         }
     }
 }
 
-/// The metadata store as a broker sees it that is misled about who owns what.
+/// A metadata store wrapper that can misreport bundle ownership to a broker.
 pub(super) struct Misled {
     store: Arc<dyn MetadataStore>,
     planted: Planted,

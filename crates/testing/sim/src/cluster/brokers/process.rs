@@ -1,4 +1,4 @@
-//! A broker's process: the product's shards and ownership on the history's clock.
+//! A simulated broker process: the product's shards and bundle ownership, running on virtual time.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -22,7 +22,7 @@ use topics::{Command, Env, Ground, Mailbox, OutboundBudget, ProducerNames, Publi
 use super::super::agenda::{Agenda, Event, Moment};
 use super::super::client::Client;
 use super::super::network::Network;
-use super::super::planted::Planted as AroundLedgers;
+use super::super::planted::Planted as LedgerBug;
 use super::super::scene::Scene;
 use super::super::tasks::Tasks;
 use super::history::Ended;
@@ -31,26 +31,26 @@ use super::planted::Misled;
 use super::promises::Life;
 use crate::streams::stream;
 
-/// How long the metadata store keeps what belongs to a broker that it does not hear of.
+/// The brokers' metadata session timeout.
 pub(super) const SESSION: Duration = Duration::from_secs(6);
 
 pub(super) struct Process {
     pub(super) life: Life,
-    /// Its ways to bookies and metadata.
+    /// The broker's connections to the bookies and the metadata store.
     pub(super) client: Client,
     pub(super) ownership: Arc<OwnershipShell>,
     pub(super) shards: Arc<[Arc<Mailbox>]>,
     pub(super) outbound: Arc<OutboundBudget>,
     pub(super) tasks: Tasks<Ended>,
-    /// Tasks that tasks have begun.
+    /// Tasks that other tasks have spawned and that have not been scheduled yet.
     born: Births,
-    /// What counts for its topics where no policy says anything.
+    /// The settings that apply to the broker's topics unless a policy overrides them.
     pub defaults: Defaults,
 }
 
 type Births = Rc<RefCell<Vec<Pin<Box<dyn Future<Output = ()>>>>>>;
 
-/// What the shards of a broker stand on.
+/// The simulated runtime of a broker's shards: virtual clock, timers and task spawning.
 struct Place {
     broker: usize,
     agenda: Agenda,
@@ -58,7 +58,7 @@ struct Place {
     born: Births,
 }
 
-/// The wall clock of all brokers when a history begins.
+/// The wall clock of all brokers at the start of a history, in Unix milliseconds.
 const BEGAN_MS: u64 = 1_700_000_000_000;
 
 impl Ground for Place {
@@ -75,7 +75,7 @@ impl Ground for Place {
         let (wake, alarm) = oneshot::channel();
         self.agenda.after(time, Event::Alarm { client: self.broker, wake });
         Box::pin(async move {
-            // Nobody wakes it when the history is over; nor does anybody go on with it.
+            // The sender is dropped only when the history is over, and the task is not polled after that.
             let _ = alarm.await;
         })
     }
@@ -97,7 +97,7 @@ impl Process {
         let config = config(&mut rng);
         let quorums = if plan.around.bookies > 3 { (3, 3, 2) } else { (2, 2, 2) };
         let quorums = Quorums::new(quorums.0, quorums.1, quorums.2).expect("valid sizes");
-        let misleads = |planted: &AroundLedgers| planted.misleads_recoveries();
+        let misleads = |planted: &LedgerBug| planted.misleads_recoveries();
         let store: Arc<dyn MetadataStore> = match plan.planted {
             Some(planted) => Arc::new(Misled::new(client.store.clone(), planted)),
             None => client.store.clone(),
@@ -125,7 +125,7 @@ impl Process {
             born: Births::default(),
         };
         let names = Arc::new(ProducerNames::new("sim", life.0 as u64));
-        // Nobody deletes a topic because it is not used.
+        // No topic is deleted for inactivity, so the receiver is not needed.
         let (retired, _) = mpsc::channel::<Retired>(1);
         for (index, mailbox) in process.shards.iter().enumerate() {
             let env = Env {
@@ -160,7 +160,7 @@ impl Process {
         self.born.borrow_mut().push(Box::pin(task));
     }
 
-    /// Lets tasks begin that others have begun. Answers whether there were any.
+    /// Schedules the tasks that other tasks have spawned, and returns whether there were any.
     pub(super) fn deliver(&mut self) -> bool {
         let born = std::mem::take(&mut *self.born.borrow_mut());
         let are_some = !born.is_empty();
@@ -173,13 +173,13 @@ impl Process {
         are_some
     }
 
-    /// As the product's brokers do it.
+    /// Returns the mailbox of the topic's shard, chosen as real brokers do.
     pub(super) fn shard_of(&self, topic: &TopicName) -> &Arc<Mailbox> {
         &self.shards[topic.bundle_hash() as usize % self.shards.len()]
     }
 
     pub(super) fn close_topic(&self, topic: TopicName) {
-        // Nobody waits for it.
+        // The reply is not needed.
         let (reply, _) = oneshot::channel();
         self.shard_of(&topic).post(Command::Unload { topic, reply });
     }
@@ -189,7 +189,7 @@ pub(super) fn url(broker: usize) -> String {
     format!("pulsar://broker-{broker}:6650")
 }
 
-/// The broker with that address.
+/// Returns the number of the broker with this URL.
 pub(super) fn broker_at(url: &str) -> Option<usize> {
     url.strip_prefix("pulsar://broker-")?.strip_suffix(":6650")?.parse().ok()
 }
@@ -213,7 +213,7 @@ pub(super) fn bundle(topic: usize) -> Bundle {
     Bundles::even(1).of(topic.namespace_str(), topic.bundle_hash())
 }
 
-/// Numbers so small that limits are met.
+/// Returns broker settings whose limits are small enough to be reached.
 fn config(rng: &mut impl Rng) -> BrokerConfig {
     BrokerConfig {
         cluster: "sim".into(),
@@ -226,7 +226,7 @@ fn config(rng: &mut impl Rng) -> BrokerConfig {
     }
 }
 
-/// The same: ledgers are full soon.
+/// Returns managed ledger settings with which ledgers roll over often.
 fn ledger_config(rng: &mut impl Rng) -> ManagedLedgerConfig {
     ManagedLedgerConfig {
         max_entries_per_ledger: rng.random_range(5..60),

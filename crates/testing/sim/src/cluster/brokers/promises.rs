@@ -1,6 +1,6 @@
-//! What the topics of a cluster have promised so far, and whether what they show keeps the promises.
+//! The model of what the topics of a cluster have acknowledged so far, and the invariants checked against it.
 //!
-//! All is judged when a broker says it, in the order in which it does.
+//! Each output of a broker is checked when it is sent, in the order of sending.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,15 +19,15 @@ use crate::broken::{Broken, promise};
 /// One message of one producer, counted from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(in super::super) struct Message {
-    /// Counted over all links.
+    /// The producer's index among all links.
     pub(super) producer: usize,
     pub(super) number: u64,
 }
 
-/// A broker's process: its place, and how many were there before.
+/// Identifies one process of a broker: the broker's number and the number of its earlier processes.
 pub(super) type Life = (usize, u32);
 
-/// A consumer, as far as one broker's process knows it.
+/// Identifies a consumer within one broker process.
 pub(super) type Holder = (Life, Connection);
 
 pub(super) struct Promises {
@@ -36,30 +36,30 @@ pub(super) struct Promises {
 
 struct Topic {
     deduplicates: bool,
-    /// Who has opened it last.
+    /// The process that opened the topic last.
     server: Option<Life>,
-    /// Somebody has taken it from its owner by force, who may not know, and goes on with what he has in memory.
+    /// Whether ownership was revoked by force. The old owner may not know that yet, and may keep serving from memory.
     overlaps: bool,
-    /// What lies where, from all that was said about it.
+    /// The message at each position, according to all receipts and deliveries.
     entries: BTreeMap<Position, Message>,
-    /// Those whose producers were told that they are stored.
+    /// The messages that have a send receipt.
     stored: BTreeSet<Message>,
-    /// Who gave receipts for entries of a ledger.
+    /// The process that sent receipts for the entries of each ledger.
     writers: BTreeMap<LedgerId, Life>,
     subscriptions: Vec<Subscription>,
 }
 
 struct Subscription {
     kind: SubscriptionType,
-    /// Sent to a consumer at some time.
+    /// Messages that were delivered to a consumer at least once.
     delivered: BTreeSet<Message>,
-    /// A consumer has said that it is done with it.
+    /// Positions whose acknowledgement has reached a broker.
     settled: BTreeSet<Position>,
-    /// A consumer was told that his acknowledgement is stored.
+    /// Positions whose individual acknowledgement got a receipt.
     acked: BTreeSet<Position>,
-    /// The same for all up to here.
+    /// The highest position whose cumulative acknowledgement got a receipt.
     acked_through: Position,
-    /// Sent by that process, and not settled.
+    /// For each broker process, the positions that it delivered and that are not acknowledged yet, with their consumer.
     held: BTreeMap<Life, BTreeMap<Position, Connection>>,
 }
 
@@ -89,17 +89,17 @@ impl Promises {
         self.topics[topic].overlaps = true;
     }
 
-    /// No broker lives on that was there until now.
+    /// Records that all brokers were restarted, so that no stale owner is left.
     pub(super) fn all_new(&mut self) {
         self.topics.iter_mut().for_each(|topic| topic.overlaps = false);
     }
 
-    /// A broker serves the topic. Answers whether it was another's before.
+    /// Records that a broker serves the topic, and returns whether another broker served it before.
     pub(super) fn served(&mut self, topic: usize, by: Life) -> bool {
         self.topics[topic].server.replace(by).is_some_and(|before| before.0 != by.0)
     }
 
-    /// A producer is told that its message is stored; `None`: somewhere.
+    /// Checks a send receipt. `position` is `None` for a duplicate, whose receipt has no position.
     pub(super) fn receipt(
         &mut self,
         topic: usize,
@@ -118,7 +118,7 @@ impl Promises {
         topic.lies_at(position, message)
     }
 
-    /// A consumer is sent a message.
+    /// Checks the delivery of a message to a consumer.
     pub(super) fn delivered(
         &mut self,
         (topic, subscription): (usize, usize),
@@ -131,7 +131,7 @@ impl Promises {
         let subscription = &mut subscriptions[subscription];
         promise!(
             !subscription.is_acked(position) || *overlaps,
-            "{message} at {position} comes again, but its acknowledgement has a receipt"
+            "{message} at {position} is redelivered, although its acknowledgement got a receipt"
         );
         let held = subscription.held.entry(life).or_default();
         let is_bound = |other: &Message| match subscription.kind {
@@ -156,7 +156,7 @@ impl Promises {
         Ok(())
     }
 
-    /// An acknowledgement has got to a broker.
+    /// Records that an acknowledgement has reached a broker.
     pub(super) fn settled(&mut self, (topic, subscription): (usize, usize), position: Position, is_cumulative: bool) {
         let Topic { entries, subscriptions, .. } = &mut self.topics[topic];
         let subscription = &mut subscriptions[subscription];
@@ -168,7 +168,7 @@ impl Promises {
         subscription.held.values_mut().for_each(|held| held.retain(|position, _| !settled.contains(position)));
     }
 
-    /// A consumer is told that its acknowledgement is stored.
+    /// Records that a consumer got the receipt for an acknowledgement.
     pub(super) fn acked(&mut self, (topic, subscription): (usize, usize), position: Position, is_cumulative: bool) {
         let subscription = &mut self.topics[topic].subscriptions[subscription];
         match is_cumulative {
@@ -177,14 +177,15 @@ impl Promises {
         }
     }
 
-    /// A consumer is gone, for its broker.
+    /// Records that a broker has removed a consumer.
     pub(super) fn left(&mut self, (topic, subscription): (usize, usize), (life, who): Holder) {
         if let Some(held) = self.topics[topic].subscriptions[subscription].held.get_mut(&life) {
             held.retain(|_, holder| *holder != who);
         }
     }
 
-    /// The first message with a receipt that a subscription has never sent to anybody, or that nobody has acknowledged.
+    /// Returns the first message with a send receipt that the subscription has never delivered or that is not
+    /// acknowledged yet.
     pub(super) fn missing(&self, topic: usize, subscription: usize) -> Option<Message> {
         let topic = &self.topics[topic];
         let subscription = &topic.subscriptions[subscription];
@@ -193,13 +194,13 @@ impl Promises {
         never.or(open.map(|(_, message)| message).find(|message| topic.stored.contains(message))).copied()
     }
 
-    /// Whether all that has a receipt is among what was read.
+    /// Returns whether `read` contains every message that has a send receipt.
     pub(super) fn is_complete(&self, topic: usize, read: &BTreeMap<Position, Message>) -> bool {
         let messages: BTreeSet<&Message> = read.values().collect();
         self.topics[topic].stored.iter().all(|message| messages.contains(message))
     }
 
-    /// Judges all that a topic holds, from its beginning.
+    /// Checks the complete content of a topic against the model.
     pub(super) fn read(&self, topic: usize, read: &BTreeMap<Position, Message>) -> Result<(), Broken> {
         let topic = &self.topics[topic];
         for (position, message) in &topic.entries {
@@ -208,8 +209,8 @@ impl Promises {
         let mut next: BTreeMap<usize, u64> = BTreeMap::new();
         for (position, message) in read {
             let next = next.entry(message.producer).or_default();
-            promise!(message.number <= *next, "{message} at {position} lies before the one with number {next}");
-            promise!(message.number == *next || !topic.deduplicates, "{message} lies there twice, also at {position}");
+            promise!(message.number <= *next, "{message} at {position} is stored before the message with number {next}");
+            promise!(message.number == *next || !topic.deduplicates, "{message} is stored twice, the second time at {position}");
             *next = (*next).max(message.number + 1);
         }
         Ok(())
@@ -219,7 +220,7 @@ impl Promises {
 impl Topic {
     fn lies_at(&mut self, position: Position, message: Message) -> Result<(), Broken> {
         let there = *self.entries.entry(position).or_insert(message);
-        promise!(there == message, "{there} and {message} both lie at {position}");
+        promise!(there == message, "{there} and {message} both have position {position}");
         Ok(())
     }
 }
@@ -235,7 +236,7 @@ impl Message {
         self.number % 5
     }
 
-    /// As its producer sends it.
+    /// Builds the publish request that the message's producer sends.
     pub(super) fn publish(self) -> Publish {
         let metadata = MessageMetadata {
             producer_name: format!("producer-{}", self.producer),
@@ -256,7 +257,7 @@ impl Message {
         }
     }
 
-    /// From an entry as a consumer gets it.
+    /// Parses the message from an entry as a consumer receives it.
     pub(super) fn parse(entry: &Bytes) -> Result<Message, Broken> {
         let read = || {
             let block = PayloadBlock::parse(entry.clone()).ok()?;
@@ -265,7 +266,7 @@ impl Message {
             let (producer, number) = std::str::from_utf8(&payload).ok()?.strip_prefix("message ")?.split_once(':')?;
             Some(Message { producer: producer.parse().ok()?, number: number.parse().ok()? })
         };
-        read().ok_or_else(|| Broken(format!("a consumer gets an entry that nobody sent: {entry:?}")))
+        read().ok_or_else(|| Broken(format!("a consumer gets an entry that no producer sent: {entry:?}")))
     }
 }
 

@@ -1,4 +1,4 @@
-//! What travels between brokers and those who use their topics, and what both wait for.
+//! The messages between brokers and their producers and consumers, and the timers of both.
 
 use std::hash::{Hash, Hasher};
 
@@ -7,7 +7,7 @@ use topics::Outgoing;
 
 use super::promises::Message;
 
-/// One connection of a link: the link's number, and how many it had before.
+/// Identifies one connection of a link by the link's index and the number of its earlier connections.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(in super::super) struct Connection {
     pub(super) link: usize,
@@ -16,49 +16,49 @@ pub(in super::super) struct Connection {
 
 /// An event of a history with brokers.
 pub(in super::super) enum Traffic {
-    /// Something gets to a broker.
+    /// A command arrives at a broker.
     ToBroker { broker: usize, from: Connection, word: Word },
-    /// Something gets to a user of a topic.
+    /// A reply arrives at a producer or consumer.
     ToLink { to: Connection, news: News },
-    /// A user of a topic does what he has put off.
+    /// A deferred action of a producer or consumer is due.
     Own { of: Connection, chore: Chore },
-    /// Every broker tells the metadata store that it is there, if it can.
+    /// Every broker that can reach the metadata store sends it a heartbeat.
     Heartbeats,
 }
 
-/// What is said to a broker.
+/// A command from a client to a broker.
 pub(in super::super) enum Word {
-    /// A producer or consumer is wanted.
+    /// Creates the link's producer or consumer.
     Open,
     Publish(Message),
     Flow(u32),
-    /// `request`: its receipt is wanted.
+    /// Acknowledges a message. `request` is set if a receipt is wanted.
     Ack {
         position: Position,
         is_cumulative: bool,
         request: Option<u64>,
     },
-    /// The connection is over.
+    /// The client has closed the connection.
     HangUp,
 }
 
-/// What is heard from a broker.
+/// A message from a broker to a client.
 pub(in super::super) enum News {
     Opened,
-    /// Another broker may be better.
+    /// The producer or consumer was not created. `try_next` is the broker to try, if one is known.
     Refused {
         try_next: Option<usize>,
     },
     Item(Outgoing),
-    /// The connection is over.
+    /// The connection was closed.
     Gone,
 }
 
 pub(in super::super) enum Chore {
     Connect,
-    /// Nobody has answered.
+    /// The timeout for opening the producer or consumer has passed.
     GiveUp,
-    /// The application is done with a message; or its acknowledgement has failed, and it tries again.
+    /// The application has processed a message, or retries an acknowledgement that failed.
     Acknowledge {
         position: Position,
         is_first: bool,
@@ -66,7 +66,7 @@ pub(in super::super) enum Chore {
 }
 
 impl Traffic {
-    /// The broker that has to be running for this.
+    /// Returns the broker that must be running to handle the event.
     pub(in super::super) fn broker(&self) -> Option<usize> {
         match self {
             Traffic::ToBroker { broker, .. } => Some(*broker),

@@ -1,4 +1,4 @@
-//! Whether entries lie where the metadata say, on enough bookies.
+//! Checks that confirmed entries are stored on enough of the bookies that the ledger metadata names.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 
@@ -16,7 +16,7 @@ impl History<'_> {
         (0..=last.map_or(-1, |last| last.0)).for_each(|entry| self.check_holders(ledger, EntryId(entry)));
     }
 
-    /// A confirmed entry must not depend on luck: too few bookies lack it for any recovery to end the ledger before it.
+    /// Checks that a confirmed entry is missing on so few bookies that no recovery can close the ledger before it.
     pub(super) fn check_holders(&self, ledger: LedgerId, entry: EntryId) {
         self.scene.promises(|promises| {
             let Some((holders, may_lack)) = promises.holders(ledger, entry) else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! What goes wrong, and its end.
+//! Injects and heals the faults of a cluster plan.
 
 use super::super::around::{break_around, mend_around};
 use super::super::client::Client;
@@ -34,7 +34,7 @@ impl History<'_> {
         mend_around(fault, &mut self.machines)?;
         match *fault {
             Fault::SessionLost { client } => self.clients[client].store.renew_session(),
-            // Unless it was killed twice, and is there again already.
+            // If the client was killed twice, it may have been restarted already.
             Fault::ClientIsKilled { client } if !self.clients[client].is_alive => {
                 self.lives[client] += 1;
                 let number = (client, self.lives[client]);

@@ -1,4 +1,4 @@
-//! What clients are told to do, and what follows from it.
+//! Runs the workload steps of a cluster plan, and the actions that writers request.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::super::writing::{Wish, Writing};
 use super::{Ended, History};
 
 impl History<'_> {
-    /// A step of the plan.
+    /// Starts a step of the plan.
     pub(super) fn begin(&mut self, work: Work) {
         self.scene.tell(|| format!("{work:?}"));
         match work {

@@ -1,4 +1,5 @@
-//! The brokers' side of connections: what a door does with what comes, and what the shards have for it.
+//! The broker side of simulated connections: passes client commands to the shards, and the shards' output to the
+//! clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +27,9 @@ use crate::broken::{Broken, promise};
 pub(super) struct Door {
     life: Life,
     outbox: Arc<Outbox>,
-    /// Once the topic has taken the producer or consumer.
+    /// The handle of the producer or consumer, once the topic has accepted it.
     handle: Option<Opened>,
-    /// Acknowledgements that want a receipt, by request.
+    /// Positions of the acknowledgements that are waiting for a receipt, by request id.
     asked: BTreeMap<u64, Position>,
 }
 
@@ -42,12 +43,12 @@ enum Wanted {
     Consumer(Box<NewConsumer>),
 }
 
-/// Ways between a link and its broker.
+/// Index of the direction from a link to its broker. `TO_CLIENT` is the opposite direction.
 pub(super) const THERE: usize = 0;
 const BACK: usize = 1;
 
 impl History<'_> {
-    /// Something gets to a broker.
+    /// Handles a command that arrives at a broker.
     pub(super) fn told_broker(&mut self, broker: usize, from: Connection, word: Word) {
         let Some(process) = &self.seats[broker].process else { return self.answer(from, News::Gone) };
         if matches!(word, Word::Open) {
@@ -63,7 +64,7 @@ impl History<'_> {
         if matches!(word, Word::HangUp) {
             return self.hang_up(from);
         }
-        // It was there before the broker's last crash.
+        // An unknown connection predates the broker's last crash.
         let Some(door) = self.doors.get_mut(&from) else { return self.answer(from, News::Gone) };
         match (word, &door.handle) {
             (Word::Publish(message), Some(Opened::Producer(producer))) => producer.send(message.publish()),
@@ -78,13 +79,13 @@ impl History<'_> {
                     self.promises.settled(subscription, position, is_cumulative);
                 }
             }
-            // The broker has closed it.
+            // The broker has closed the producer or consumer.
             (_, None) => {}
             (_, Some(_)) => unreachable!("producers publish, consumers consume"),
         }
     }
 
-    /// From the lookup to the answer of the topic, as `broker` does it.
+    /// Looks up the topic's owner and creates the producer or consumer, as the `broker` crate does.
     fn open(&self, broker: usize, from: Connection, outbox: &Arc<Outbox>) -> impl Future<Output = Ended> + use<> {
         let link = &self.links[from.link];
         let process = self.seats[broker].process.as_ref().expect("only a broker that runs is asked");
@@ -136,9 +137,9 @@ impl History<'_> {
         }
     }
 
-    /// A topic has taken a producer or consumer, or refused it.
+    /// Handles a topic's acceptance or rejection of a producer or consumer.
     pub(super) fn opened(&mut self, broker: usize, connection: Connection, result: Result<Opened, Option<usize>>) {
-        // Hung up meanwhile: the dropped handle tells the topic.
+        // If the client has disconnected in the meantime, dropping the handle notifies the topic.
         let Some(door) = self.doors.get_mut(&connection) else { return };
         let news = match result {
             Ok(handle) => {
@@ -158,7 +159,7 @@ impl History<'_> {
         self.answer(connection, news);
     }
 
-    /// A connection is over, for its broker.
+    /// Closes the broker side of a connection.
     fn hang_up(&mut self, connection: Connection) {
         let Some(door) = self.doors.remove(&connection) else { return };
         door.outbox.close();
@@ -167,7 +168,7 @@ impl History<'_> {
         }
     }
 
-    /// A broker's process is gone, and its connections with it.
+    /// Closes all connections of a broker whose process was killed.
     pub(super) fn hang_up_all(&mut self, broker: usize) {
         let all: Vec<Connection> =
             self.doors.iter().filter(|(_, door)| door.life.0 == broker).map(|(connection, _)| *connection).collect();
@@ -177,7 +178,7 @@ impl History<'_> {
         }
     }
 
-    /// Takes what the shards of a broker have for its connections, judges it, and sends it on.
+    /// Takes the output of a broker's shards, checks it against the model, and sends it to the clients.
     pub(super) fn carry(&mut self, broker: usize) -> Result<(), Broken> {
         let mut all = Vec::new();
         let mut taken = Vec::new();
@@ -189,7 +190,8 @@ impl History<'_> {
             door.outbox.written(taken.iter().map(Outgoing::weight).sum());
             all.extend(taken.drain(..).map(|item| (*connection, item)));
         }
-        // Who sent first within a turn is not known: a message that goes with the receipt of its own acknowledgement is let pass.
+        // The order across connections within one loop iteration is unknown. Check receipts last, so that a message
+        // sent together with the receipt of its own acknowledgement is accepted.
         all.sort_by_key(|(_, item)| matches!(item, Outgoing::AckResponse { .. }));
         for (connection, item) in all {
             self.judge(connection, &item)?;
@@ -221,7 +223,7 @@ impl History<'_> {
             }
             Outgoing::AckResponse { request_id, error, .. } => {
                 let position = door.asked.remove(request_id);
-                promise!(position.is_some(), "{connection:?} hears of an acknowledgement that it has not asked for");
+                promise!(position.is_some(), "{connection:?} gets a receipt for an acknowledgement that it did not send");
                 match (position, link.subscription(), error) {
                     (Some(position), Some(subscription), None) => {
                         self.scene.count("acknowledged with a receipt");
@@ -231,7 +233,7 @@ impl History<'_> {
                 }
             }
             Outgoing::CloseProducer { .. } | Outgoing::CloseConsumer { .. } => {
-                // As doors do: it is gone already.
+                // Drop the handle as a listener does, because the topic has already removed the producer or consumer.
                 door.handle = None;
                 let holder = (door.life, connection);
                 if let Some(subscription) = link.subscription() {
@@ -244,12 +246,12 @@ impl History<'_> {
         Ok(())
     }
 
-    /// Lets something travel to a user of a topic.
+    /// Sends a reply to a producer or consumer.
     fn answer(&mut self, to: Connection, news: News) {
         self.travel(to.link, BACK, Traffic::ToLink { to, news });
     }
 
-    /// Nothing overtakes what went the same way before.
+    /// Schedules a delivery after a random delay. Deliveries in one direction of a link stay in order.
     pub(super) fn travel(&mut self, link: usize, way: usize, traffic: Traffic) {
         let now = self.scene.agenda.now();
         let link = &mut self.links[link];
@@ -260,7 +262,7 @@ impl History<'_> {
     }
 }
 
-/// The answer of a topic; without one, the broker asked may be the wrong one.
+/// Unwraps a topic's reply. After an error or a missing reply, the client should try any broker.
 fn settled<T>(answer: Result<Result<T, BrokerError>, oneshot::error::RecvError>) -> Result<T, Option<usize>> {
     answer.map_err(|_| None)?.map_err(|_| None)
 }

@@ -1,4 +1,4 @@
-//! What producers and consumers do with what they hear, as the original's clients do it.
+//! The simulated producers and consumers, which react to brokers as Pulsar's clients do.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::doors::THERE;
 use super::{Event, History};
 use crate::broken::{Broken, promise};
 
-/// After so long without an answer, somebody else is asked.
+/// Timeout for opening a producer or consumer, after which the client reconnects to a random broker.
 const GIVE_UP: Duration = Duration::from_secs(4);
 
 impl History<'_> {
@@ -32,7 +32,7 @@ impl History<'_> {
         self.put_off(link, pause + extra, Chore::Connect);
     }
 
-    /// Hangs up, if there is a connection, and comes back.
+    /// Closes the link's connection, if it has one, and schedules a new one.
     pub(super) fn reconnect(&mut self, link: usize, pause: Duration) {
         if self.links[link].state != State::Away {
             self.say(link, Word::HangUp);
@@ -59,7 +59,7 @@ impl History<'_> {
         }
     }
 
-    /// What was put off is done, unless its connection is over.
+    /// Performs a deferred action, unless its connection has been closed.
     pub(super) fn do_chore(&mut self, of: Connection, chore: Chore) {
         if of != self.connection(of.link) {
             return;
@@ -75,7 +75,7 @@ impl History<'_> {
     fn connect(&mut self, link: usize) {
         let is_early = matches!(self.links[link].role, Role::Producer { .. }) && !self.has_subscriptions(link);
         if is_early {
-            // Else the first messages could be gone before anybody has subscribed.
+            // Producers wait for the subscriptions, or the first messages could be trimmed before those exist.
             return self.connect_soon(link, Duration::ZERO);
         }
         let brokers = self.seats.len();
@@ -108,7 +108,7 @@ impl History<'_> {
         }
     }
 
-    /// A user of a topic hears something.
+    /// Handles a reply that arrives at a producer or consumer.
     pub(super) fn heard(&mut self, to: Connection, news: News) -> Result<(), Broken> {
         let number = to.link;
         if to != self.connection(number) {
