@@ -72,6 +72,8 @@ fn parse_range(range: &str) -> Option<(u32, u32)> {
     Some((number(low)?, number(high)?))
 }
 
+/// The boundaries of a namespace's bundles.
+///
 /// Invariant: there are at least two boundaries, strictly increasing from 0 to 0xffffffff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bundles {

@@ -107,6 +107,9 @@ impl Locks {
 
     /// Releases a lock and keeps the marker. A lock that disappeared with its session or now belongs to another holder
     /// is left alone.
+    ///
+    /// # Errors
+    /// As for [`Locks::finish`].
     pub async fn release(&mut self, ledger: LedgerId) -> Result<(), NodeError> {
         if self.is_ours(ledger).await? {
             self.nodes.delete_if_there(&self.nodes.paths().lock(ledger)).await?;

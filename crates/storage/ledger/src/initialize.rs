@@ -8,6 +8,11 @@ use metadata::{Expected, MetadataError, MetadataStore};
 
 use crate::LedgerError;
 
+/// Prepares a metadata store for a cluster, unless it is prepared already. Returns the cluster's instance id.
+///
+/// `new_instance_id` (a UUID in its 36 character form) is used for a new cluster only. Idempotent; a half-finished run of an
+/// earlier process is completed.
+/// # Errors
 /// [`LedgerError::OtherLayout`]: the store uses a ledger layout that this client does not support.
 pub async fn initialize(store: &dyn MetadataStore, new_instance_id: &str) -> Result<String, LedgerError> {
     for path in [LEDGERS_ROOT, AVAILABLE_PATH, READ_ONLY_PATH] {

@@ -204,6 +204,12 @@ impl Ledgers {
         }
     }
 
+    /// Opens a ledger for reading and closes it, if it is not closed, at the highest entry that may have been acknowledged,
+    /// after fencing its bookies.
+    ///
+    /// On return no earlier writer can get another add confirmed (fenced on enough bookies that no ack quorum is left).
+    /// Idempotent; two recoveries may race, and the metadata version decides. Source: BookKeeper protocol, "Ledger recovery".
+    /// # Errors
     /// [`LedgerError::Recovery`]: too few bookies answered to determine the end; the ledger is fenced but stays open.
     /// Retry later.
     pub async fn open_recover(&self, ledger: LedgerId) -> Result<LedgerHandle, LedgerError> {
@@ -315,6 +321,9 @@ impl Ledgers {
     }
 
     /// Reads the metadata of a ledger; `None` if the ledger does not exist.
+    ///
+    /// # Errors
+    /// [`LedgerError::Metadata`] and [`LedgerError::BadMetadata`].
     pub async fn metadata(&self, ledger: LedgerId) -> Result<Option<LedgerMetadata>, LedgerError> {
         match self.metadata_of(ledger).await {
             Ok(found) => Ok(Some(found.metadata)),

@@ -322,6 +322,9 @@ impl LedgerWriter {
         self.members.has_vacancies()
     }
 
+    /// Gives an entry its id and sends it to its write set.
+    ///
+    /// # Errors
     /// [`NotOpen`]: nothing was sent, and the entry must go to another ledger.
     pub fn add(&mut self, add: NewAdd<'_>, out: &mut impl WriterEffects) -> Result<EntryId, NotOpen> {
         if self.state != State::Open {

@@ -1,4 +1,10 @@
 //! Parses metadata store addresses as Pulsar's and BookKeeper's configuration files write them.
+//!
+//! | written in | type | example |
+//! |---|---|---|
+//! | Pulsar's `metadataStoreUrl` | [`Address`] | `zk:a:2181,b:2181/chroot`, `etcd:http://a:2379`, `memory:local`, `a:2181` |
+//! | BookKeeper's `metadataServiceUri` | [`ServiceUri`] | `zk+hierarchical://a:2181;b:2181/ledgers`, `metadata-store:zk:a:2181` |
+//! | BookKeeper's older keys | [`ServiceUri::from_legacy`] | `zkServers`, `zkLedgersRootPath`, `ledgerManagerFactoryClass` |
 
 use std::fmt;
 use std::str::FromStr;

@@ -47,6 +47,8 @@ use crate::{BookieAccess, ExplicitLac};
 /// Number of single-entry reads that one call keeps in flight if the bookie does not support batch reads.
 const READ_AHEAD: i64 = 16;
 
+/// The connections to one bookie.
+///
 /// Dropping this value closes them; outstanding requests then fail with [`BookieError::Gone`].
 pub struct RemoteBookie {
     /// The bookie's name in error messages.

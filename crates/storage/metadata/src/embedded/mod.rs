@@ -187,6 +187,9 @@ impl EmbeddedStore {
     }
 
     /// Returns the number of commits reported to a witness over the whole life of the store.
+    ///
+    /// # Errors
+    /// [`MetadataError::Io`], [`MetadataError::Stopped`] and [`MetadataError::Closed`].
     pub fn commits(&self) -> Result<u64, MetadataError> {
         self.read_database(space::commits)
     }
