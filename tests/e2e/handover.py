@@ -42,7 +42,7 @@ class Flow(Producer):
 def owner_and_successor(brokers, topic, hosts=(HERE, HERE), **settings):
     """Two brokers, the first of which has the topic, and is about to lose its session."""
     one = brokers.broker((3, 3, 2), host=hosts[0], **settings)
-    one.announce("metadata|session|register|zookeeper_client|fenced|cannot|bundle|stood still|write failed")
+    one.announce("metadata|session|register|zookeeper_client|fenced|cannot|bundle|process paused|write failed")
     client = pulsar.Client(one.url)
     client.create_producer(topic).close()
     client.close()

@@ -96,7 +96,7 @@ def test_tokens_end_while_their_clients_are_connected(guarded):
         producer.send(b"still here")
         time.sleep(0.1)
     assert len(shown) > until_then
-    assert "a client was sent away" not in server.log_text()
+    assert "the client's credentials are no longer valid" not in server.log_text()
     renewing.close()
 
     ending = client(server, pulsar.AuthenticationToken(token("writer", seconds=2)))

@@ -128,7 +128,7 @@ def test_entries_are_copied_over_tls(zookeeper, tmp_path):
     lost, stays, new = bookies
     with pytest.raises((ConnectionError, AssertionError)):
         new.connect().add(9, 0, b"clear")
-    new.announce("does not switch to TLS")
+    new.announce("sent a request without TLS")
     write(zookeeper, tmp_path, 8, [lost, stays])
     lost.stop()
 

@@ -104,7 +104,7 @@ def test_a_copy_that_is_cut_short_is_gone_or_refused(filled, tmp_path):
         copying = backup(filled.folder, target)
         until(target.exists)
         second = backup(filled.folder, tmp_path / "second")
-        assert "another copy is being taken: wait until it is done" in second.communicate(timeout=60)[1]
+        assert "another backup is running: wait until it is done" in second.communicate(timeout=60)[1]
         copying.kill()
         copying.communicate()
         until(lambda: not target.exists(), what="the server to remove the copy that nobody waits for")
@@ -115,12 +115,12 @@ def test_a_copy_that_is_cut_short_is_gone_or_refused(filled, tmp_path):
             if copying.poll() is None:
                 break
             # The server is free a moment after the folder is gone.
-            assert "another copy is being taken" in copying.communicate()[1]
+            assert "another backup is running" in copying.communicate()[1]
         filled.kill9()
-    assert "the server ended before the copy was whole" in copying.communicate(timeout=60)[1]
+    assert "the server exited before the backup was complete" in copying.communicate(timeout=60)[1]
     refused = Server(target).start(wait=False)
     assert refused.process.wait(timeout=60) == 1
-    assert "is a copy that was not finished: delete it" in refused.log_text()
+    assert "is a backup that was not finished: delete it" in refused.log_text()
 
     # Nobody listens at the socket that is left, and the next server replaces it.
     copying = backup(filled.folder, tmp_path / "third")

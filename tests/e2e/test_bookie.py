@@ -86,7 +86,7 @@ def test_other_folders_and_other_clusters_are_refused(bookie_of, tmp_path):
     error = bookie.refused(metadataServiceUri=bookie.settings["metadataServiceUri"].replace("+hier", "+longhier"))
     assert "write `zk+hierarchical://" in error
     error = bookie.refused(bookieAuthProviderFactoryClass="org.example.Auth")
-    assert "cannot start with bookieAuthProviderFactoryClass (--set): everybody would be let in" in error
+    assert "cannot start with bookieAuthProviderFactoryClass (--set): access would not be restricted" in error
 
     # A wiped disk must not come back empty.
     shutil.move(f"{bookie.folder}/journal/hulse", f"{bookie.folder}/away")
@@ -135,7 +135,7 @@ def test_read_only_by_order_and_by_a_full_disk(bookie_of, small_disk):
         diskUsageWarnThreshold="0.8",
         minUsableSizeForHighPriorityWrites=1,
     )
-    bookie.announce("storage is read-only|log folder|disk")
+    bookie.announce("storage is read-only|log directory|disk")
     bookie.start()
     client = bookie.connect()
     assert client.add(5, 0, b"room") == OK

@@ -85,7 +85,7 @@ def test_refusals_say_what_to_do(brokers):
         ({"clusterName": "other"}, "there is no cluster `other` in zk:"),
         ({"clusterName": "other"}, "hulse initialize-cluster-metadata --cluster other"),
         ({"metadataStoreUrl": "memory:local"}, "`hulse standalone`"),
-        ({"authenticationEnabled": "true"}, "no way to prove who one is: set authenticationProviders"),
+        ({"authenticationEnabled": "true"}, "no provider is configured: set authenticationProviders"),
     ]:
         assert expected in broker.refused(brokerServicePort=0, webServicePort=0, **changed)
 
@@ -184,7 +184,7 @@ def test_a_broker_that_stood_still_acknowledges_nothing_that_is_lost(brokers):
     until(lambda: one.id in two.get("/admin/v2/brokers"), what="the new registration")
     until(lambda: one.owner("still") == two.url, what="the first owner's insight")
     flow.goes_on("receipts after the first owner is back")
-    assert "this process stood still: closing all topics" in one.log_text()
+    assert "process paused for longer than the metadata session may have lasted; closing all topics" in one.log_text()
     other.check(one.url)
     flow.check(one.url)
 
@@ -195,7 +195,7 @@ def test_a_broker_without_metadata_gives_its_topics_up_before_others_take_them(b
     flow = Flow([one, two], "cut")
     flow.goes_on("the first receipts")
     proxy.whole.clear()
-    until(lambda: "others may own our topics soon" in one.log_text(), what="the end of the first owner's patience")
+    until(lambda: "other brokers may soon own its bundles" in one.log_text(), what="the end of the first owner's patience")
     assert one.id in two.get("/admin/v2/brokers"), "its session is not over yet"
     until(lambda: two.owner("cut") == two.url, what="the next owner")
     flow.goes_on("receipts of the next owner")

@@ -21,7 +21,7 @@ def test_show_check_and_explain(tmp_path):
     file.write_text("maxTenants=5\nauthenticationEnabled=false\ntokenSecretKey=data:,geheim\nmanagedLedgerPasword=geheim\n")
     shown = hulse("config", "show", "-c", file, PULSAR_PREFIX_maxTenants="7")
     assert shown.stdout == f"# {file}\nauthenticationEnabled=false\ntokenSecretKey=****\n# environment variable PULSAR_PREFIX_maxTenants\nmaxTenants=7\n"
-    assert shown.stderr == "warning: there is no key managedLedgerPasword; is managedLedgerPassword meant?\n"
+    assert shown.stderr == "warning: unknown key managedLedgerPasword; did you mean managedLedgerPassword?\n"
     assert hulse("config", "check", "-c", file).returncode == 0
     for arguments, cause in [
         (["check", "-c", file, "--strict"], "--strict"),
@@ -31,7 +31,7 @@ def test_show_check_and_explain(tmp_path):
         (["check", "broker"], "clusterName is not set"),
         (["check", "bookie", "--set", "metadataServiceUri=nonsense"], "metadataServiceUri"),
         (["check", "proxy"], "set brokerServiceURL"),
-        (["explain", "maxTenant"], "is maxTenants meant?"),
+        (["explain", "maxTenant"], "did you mean maxTenants?"),
     ]:
         done = hulse("config", *arguments)
         assert done.returncode == 1 and cause in done.stderr, (arguments, done.stderr)

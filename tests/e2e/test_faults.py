@@ -162,8 +162,8 @@ def lines_with(server, *words):
 def test_a_hurt_tail_costs_the_last_commit_at_most(serve, hurt):
     """Cut short, it counts as never written. Garbled, it was acknowledged: its message keeps its place until somebody steps over it."""
     server = serve().start()
-    lost = ["an entry at the end of a ledger is lost", "an entry cannot be read", "the last entry cannot be read"]
-    for expected in ["damage in the log", *lost] if "garbled" in hurt else ["the last commit of the log is not whole"]:
+    lost = ["recovery found a lost entry at the end of a ledger", "an entry cannot be read", "the last entry cannot be read"]
+    for expected in ["corruption in the log", *lost] if "garbled" in hurt else ["the last commit of the log is incomplete"]:
         server.announce(expected)
     last = 20
     with connected(server) as client:
@@ -213,7 +213,7 @@ def test_a_hurt_tail_costs_the_last_commit_at_most(serve, hurt):
 @pytest.mark.parametrize("where", ["sealed", "active"])
 def test_damage_in_the_middle_is_reported_and_never_skipped(serve, where):
     server = serve()
-    for expected in ("damage in the log", "entry is damaged", "an entry cannot be read"):
+    for expected in ("corruption in the log", "entry is corrupt", "an entry cannot be read"):
         server.announce(expected)
     server.start()
     size, count = (200, 40) if where == "active" else (1 << 20, 70)
@@ -257,8 +257,8 @@ def test_damage_in_the_middle_is_reported_and_never_skipped(serve, where):
 def test_a_lost_block_harms_only_its_own_topic(serve):
     """The block held all that the log had of one topic: it may have had a message there, and goes on behind it."""
     server = serve()
-    lost = ["an entry at the end of a ledger is lost", "an entry cannot be read", "the last entry cannot be read"]
-    for expected in ["damage in the log", *lost]:
+    lost = ["recovery found a lost entry at the end of a ledger", "an entry cannot be read", "the last entry cannot be read"]
+    for expected in ["corruption in the log", *lost]:
         server.announce(expected)
     server.start()
     topics = [f"t{number}" for number in range(30)]
@@ -351,7 +351,7 @@ def test_a_missing_segment_is_refused(serve):
 def test_a_lost_segment_is_given_up_only_when_that_is_asked_for(serve, how):
     """The newest one, which was begun after the last start."""
     server = serve().start()
-    for expected in ("going on as asked for", "the last entry cannot be read", "an entry cannot be read"):
+    for expected in ("continuing despite data loss, as requested", "the last entry cannot be read", "an entry cannot be read"):
         server.announce(expected)
     with connected(server) as client:
         for topic in ("early", "kept", "late"):
@@ -369,7 +369,7 @@ def test_a_lost_segment_is_given_up_only_when_that_is_asked_for(serve, how):
     assert "in segment 3 before" in text and "put the file back" in text and "--accept-log-loss" in text, text
     server.arguments = ["--accept-log-loss"]
     server.start()
-    assert lines_with(server, "WARN", "going on as asked for", "in segment 3 before")
+    assert lines_with(server, "WARN", "continuing despite data loss, as requested", "in segment 3: it is")
     # What is left can be read, and every topic takes messages.
     assert read_all(server, "early") == list(range(5))
     kept = read_all(server, "kept")
@@ -415,7 +415,7 @@ def test_newer_formats_are_refused(serve):
 
 def test_foreign_files_are_refused_or_left_alone(serve):
     server = filled(serve)
-    server.announce("file does not belong to the log")
+    server.announce("ignoring an unexpected file in the log directory")
     for name in ("log/notes.txt", "log/99x.seg", "metadata/readme", "holiday.jpg"):
         pathlib.Path(server.folder, name).write_text("not ours")
     pathlib.Path(server.folder, "log/77.seg").write_text("not ours")
@@ -470,7 +470,7 @@ def test_older_metadata_are_used_only_when_that_is_asked_for(serve, tmp_path):
     """What came since is forgotten, and what comes next is not mixed up with it."""
     server = serve().start()
     # What the older metadata name may have been deleted since.
-    for expected in ("going on as asked for", "the last entry cannot be read"):
+    for expected in ("continuing despite data loss, as requested", "the last entry cannot be read"):
         server.announce(expected)
     with connected(server) as client:
         client.subscribe("kept", "audit", initial_position=EARLIEST).close()
@@ -505,7 +505,7 @@ def test_older_metadata_are_used_only_when_that_is_asked_for(serve, tmp_path):
 def test_a_metadata_store_that_cannot_be_written_ends_the_process(serve):
     """So that whoever watches over it starts it again."""
     server = serve()
-    for expected in ("metadata store stops", "metadata session lost", "topic closed without its last state"):
+    for expected in ("metadata store stopped", "metadata session lost", "topic closed without storing its final state"):
         server.announce(expected)
     # A file beyond the limit that is set below is an error then, not a signal.
     server.host = Host("127.0.0.1", ("env", "--ignore-signal=XFSZ"))
@@ -521,7 +521,7 @@ def test_a_metadata_store_that_cannot_be_written_ends_the_process(serve):
                 size = os.path.getsize(os.path.join(server.folder, "metadata", "metadata.db"))
                 resource.prlimit(server.process.pid, resource.RLIMIT_FSIZE, (size, size))
     assert server.process.wait(10) == 1
-    assert lines_with(server, "hulse: cannot go on without the metadata store", "start again"), server.log_text()
+    assert lines_with(server, "hulse: cannot go on without the metadata store", "restart once"), server.log_text()
     server.start()
     assert set(made) <= set(server.get("/admin/v2/tenants"))
     assert read_all(server, "kept") == list(range(5))

@@ -205,10 +205,10 @@ def test_a_full_disk_is_told_and_room_is_used_again(server, small_disk):
 
 def test_a_disk_that_others_fill_to_the_last_byte(server, small_disk):
     for expected in (
-        "cannot write the cursor's node",
+        "cannot write the cursor's metadata node",
         "cannot recover ledger",
         "cannot create the next ledger",
-        "cannot note how far the log is",
+        "cannot record the end of the log",
     ):
         server.announce(expected)
     topics = [f"topic{number}" for number in range(5)]

@@ -28,7 +28,7 @@ def test_exit_codes_and_where_lines_go(tmp_path):
         (["-conf", str(tmp_path / "none.conf"), "listledgers"], 1, "cannot read the configuration file"),
         (["--set", "metadataServiceUri=http://a", "listledgers"], 1, "http://a"),
         ([*MEMORY, "listledgers"], 1, "this metadata store holds no cluster"),
-        ([*MEMORY, "ledgermetadata", "-ledgerid", "x"], 255, "cannot take ledger id `x`"),
+        ([*MEMORY, "ledgermetadata", "-ledgerid", "x"], 255, "invalid ledger id `x`"),
     ]:
         code, out, err = shell(*arguments)
         assert (code, out) == (expected_code, ""), (arguments, err)

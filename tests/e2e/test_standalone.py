@@ -32,7 +32,7 @@ def test_a_second_instance_is_refused(server):
 
 def test_foreign_and_newer_folders_are_refused(tmp_path):
     (tmp_path / "thesis.tex").write_text("x")
-    assert "not a hulse data folder" in refused("--data-dir", str(tmp_path))
+    assert "not a hulse data directory" in refused("--data-dir", str(tmp_path))
     newer = tmp_path / "newer"
     newer.mkdir()
     (newer / "FORMAT").write_text("hulse data folder 99\n")
@@ -68,7 +68,7 @@ def test_no_process_goes_without_the_protection_it_is_told_to_have(command):
     arguments = ["--set", f"{key}=true", *(["listbookies", "-rw"] if command == "shell" else [])]
     done = subprocess.run([BINARY, command, *arguments], capture_output=True, text=True, timeout=30)
     assert done.returncode == 1, done
-    assert f"{key} (--set): everybody would be let in" in done.stderr
+    assert f"{key} (--set): access would not be restricted" in done.stderr
     assert f"`--set {key}={neutral}`" in done.stderr
 
 

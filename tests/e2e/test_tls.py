@@ -100,7 +100,7 @@ def test_clients_show_a_certificate_where_it_is_asked_for(secured, authority, tm
         except pulsar.PulsarException:
             assert not gets_in, who
         connection.close()
-    assert "no TLS came about" in server.log_text()
+    assert "connection closed: TLS handshake failed" in server.log_text()
 
 
 def test_a_peer_without_tls_is_closed_at_once_and_told_of_in_the_log(secured):
@@ -149,7 +149,7 @@ def test_what_is_wrong_with_the_files_is_said_at_the_start(authority, tmp_path):
     files = (f"tlsCertificateFilePath={certificate}", f"tlsKeyFilePath={key}")
     for settings, expected in (
         ([port], "tlsCertificateFilePath"),
-        ([*files], "no port offers it"),
+        ([*files], "there is no TLS port"),
         ([port, files[0], f"tlsKeyFilePath={other}"], f"`{other}` does not belong to the certificate in `{certificate}`"),
         ([port, files[0], f"tlsKeyFilePath={encrypted}"], "openssl pkey -in"),
         ([port, files[0], f"tlsKeyFilePath={certificate}"], f"no private key in `{certificate}`"),
@@ -212,7 +212,7 @@ def test_the_admin_pages_of_a_bookie_over_https(tmp_path, authority):
     both.write_text("".join(open(file).read() for file in files))
     settings = {"httpServerTlsEnable": "true", "httpServerKeyStorePath": both}
     bookie = Bookie(tmp_path / "bookie", "metadata-store:memory:local", **settings).start(wait=False)
-    bookie.announce("metadata are kept in memory only")
+    bookie.announce("metadata is kept in memory only")
     context = ssl.create_default_context(cafile=authority.certificate(authority.name))
 
     def ready():

@@ -389,7 +389,7 @@ def test_tokens_are_made_shown_and_checked(tmp_path):
         (["create", "-s", "a"], 1, "Either --secret-key or --private-key needs to be passed"),
         (["create", "-sk", secret], 2, "--subject"),
         (["create", "-sk", secret, "-s", "a", "-e", "5x"], 2, "such as 30d"),
-        (["create", "-sk", secret, "-s", "a", "-a", "HS512"], 1, "HS512 does not fit the key, which is one for HS256"),
+        (["create", "-sk", secret, "-s", "a", "-a", "HS512"], 1, "HS512 does not fit the key, which is for HS256"),
         (["validate", "-pk", public, "-a", "RS256", "a.b.c"], 1, "RS256 does not fit the key"),
         (["show"], 1, "`TOKEN` environment variable"),
         (["validate", "-sk", tmp_path / "none.key", "a.b.c"], 1, "cannot read the key"),

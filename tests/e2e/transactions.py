@@ -146,7 +146,7 @@ def handover(java, folder, segmented, batched):
         original.process.terminate()
         original.process.wait()
         print(play(java, ours.start(), "take-over", **left), end="")
-        assert ("writing batched records again" in ours.log_text()) == batched
+        assert ("rewriting batched transaction log records" in ours.log_text()) == batched
         open_ones = {name: stats["ongoingTxnSize"] for name, stats in ours.get("/admin/v3/transactions/coordinatorStats").items()}
         assert set(open_ones.values()) == {0}, open_ones
     finally:

@@ -18,14 +18,13 @@ const JAVA: &str = "the key tunes the JVM, its buffers or Netty, which Hulse doe
 const JOURNAL: &str = "the bookie's log commits all pending writes at once and has no delays, journal files or buffers to tune; every add is durable before it is acknowledged";
 const ENTRY_LOG: &str = "entries are stored once, in the segments of the bookie's log, so there are no entry log files, index files or caches for them to tune";
 const ROCKSDB: &str = "there is no RocksDB in Hulse: indexes are stored in the log segments";
-const SCRUB: &str = "the scrubber verifies whole segments, not single entries; limit its rate with localScrubBytesPerSecond";
+const SCRUB: &str =
+    "the scrubber verifies whole segments, not single entries; limit its rate with localScrubBytesPerSecond";
 const THREADS: &str = "the bookie does not use thread pools for adds, long polls or its log";
-const AUTO_RECOVERY: &str =
-    "auto-recovery replicates one ledger at a time and checks only a few ledgers at once, so it has no such limit to tune";
+const AUTO_RECOVERY: &str = "auto-recovery replicates one ledger at a time and checks only a few ledgers at once, so it has no such limit to tune";
 const RACKS: &str =
     "rack assignments are read from the metadata node /bookies; set them with `pulsar-admin bookies set-bookie-rack`";
-const CLIENT: &str =
-    "the key tunes the BookKeeper client, but auto-recovery creates no ledgers, waits for every replica and retries later what it could not copy";
+const CLIENT: &str = "the key tunes the BookKeeper client, but auto-recovery creates no ledgers, waits for every replica and retries later what it could not copy";
 const METADATA: &str = "the built-in metadata store client throttles and retries its requests itself";
 
 /// Individual keys: the name, the value at which the key requests nothing (empty if there is none), and the
@@ -58,7 +57,11 @@ const TABLE: &[(&str, &str, Absent)] = &[
             "a read-only state that was set by an operator does not survive a restart; use forceReadOnlyBookie instead",
         ),
     ),
-    ("sanityCheckMetricsEnabled", "false", Absent::NotThere("sanity checks are not exported as metrics; request /api/v1/bookie/sanity instead")),
+    (
+        "sanityCheckMetricsEnabled",
+        "false",
+        Absent::NotThere("sanity checks are not exported as metrics; request /api/v1/bookie/sanity instead"),
+    ),
     ("tlsProvider", "", Absent::Needless("Hulse has one built-in TLS implementation")),
     ("tlsTrustStoreType", "", Absent::Needless("tlsKeyStoreType applies to all TLS files, including the trust store")),
     ("tlsTrustStorePasswordPath", "", Absent::Needless("the trust store is a PEM file, which has no password")),
@@ -66,16 +69,24 @@ const TABLE: &[(&str, &str, Absent)] = &[
     ("registrationManagerClass", "", Absent::Needless(METADATA)),
     ("metastoreImplClass", "", Absent::Needless(METADATA)),
     ("httpServerClass", "", Absent::Needless("Hulse has one built-in HTTP server")),
-    ("verifyMetadataOnGC", "", Absent::Needless("garbage collection always checks a ledger's metadata before it deletes the ledger")),
+    (
+        "verifyMetadataOnGC",
+        "",
+        Absent::Needless("garbage collection always checks a ledger's metadata before it deletes the ledger"),
+    ),
     (
         "gcOverreplicatedLedgerMaxConcurrentRequests",
         "",
-        Absent::Needless("gcMetadataOpRateLimit also limits the metadata reads of the search for over-replicated ledgers"),
+        Absent::Needless(
+            "gcMetadataOpRateLimit also limits the metadata reads of the search for over-replicated ledgers",
+        ),
     ),
     (
         "bookieDeathWatchInterval",
         "",
-        Absent::Needless("no watchdog is needed: when the log fails, it stops accepting writes and the bookie registers as read-only"),
+        Absent::Needless(
+            "no watchdog is needed: when the log fails, it stops accepting writes and the bookie registers as read-only",
+        ),
     ),
 ];
 
@@ -141,7 +152,10 @@ const FAMILIES: &[(&str, &str)] = &[
     ("zkRetry", METADATA),
     ("zkRequestRateLimit", METADATA),
     ("metastore", METADATA),
-    ("compaction", "the compaction rate is set with isThrottleByBytes, compactionRateByBytes and compactionRateByEntries"),
+    (
+        "compaction",
+        "the compaction rate is set with isThrottleByBytes, compactionRateByBytes and compactionRateByEntries",
+    ),
     ("forceAllowCompaction", "use isForceGCAllowWhenNoSpace to let compaction run on a full disk"),
     ("ledgerManagerType", METADATA),
     ("zkReplication", AUTO_RECOVERY),

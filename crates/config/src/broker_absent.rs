@@ -14,8 +14,14 @@ const FAMILIES: &[(&[&str], &str)] = &[
     ),
     (&["functionsworker", "functionworker"], "Hulse has no Pulsar Functions or connectors"),
     (&["packages"], "packages are always stored in ledgers on the cluster's bookies"),
-    (&["sasl", "kinit", "athenz"], "SASL (Kerberos) and Athenz authentication are not supported; clients authenticate with a JWT, a password, mTLS or OpenID Connect"),
-    (&["haproxy", "xforwarded"], "the PROXY protocol and X-Forwarded-For are not supported: a client's address is always the peer address of its connection"),
+    (
+        &["sasl", "kinit", "athenz"],
+        "SASL (Kerberos) and Athenz authentication are not supported; clients authenticate with a JWT, a password, mTLS or OpenID Connect",
+    ),
+    (
+        &["haproxy", "xforwarded"],
+        "the PROXY protocol and X-Forwarded-For are not supported: a client's address is always the peer address of its connection",
+    ),
     (&["brokerentrymetadatainterceptors"], "the broker always adds its timestamp and an index to every entry"),
     (
         &[
@@ -29,7 +35,10 @@ const FAMILIES: &[(&[&str], &str)] = &[
         ],
         "the key configures Java classes or plugins, which Hulse cannot load",
     ),
-    (&["thread", "busywait"], "Hulse has no separate thread pools: numIOThreads sets the number of threads that do all the work"),
+    (
+        &["thread", "busywait"],
+        "Hulse has no separate thread pools: numIOThreads sets the number of threads that do all the work",
+    ),
     (
         &["managedledgercache", "forcaching", "publishbuffer", "readsinflight", "memorylimit"],
         "all caches and buffers share one memory budget, which is set with --memory-limit",
@@ -38,9 +47,18 @@ const FAMILIES: &[(&[&str], &str)] = &[
         &["transactionbuffersnapshot", "segmentedsnapshot"],
         "the transaction buffer is recovered from the topic's log, not from snapshots",
     ),
-    (&["batchedwrite"], "each transaction log record is written as its own entry; bookies batch entries when they write"),
-    (&["unackedranges"], "all acknowledgements of a subscription are stored, with no limit on the number of unacknowledged ranges"),
-    (&["allocator", "netty", "jvm", "onoom", "zerocopy"], "the key tunes the JVM, its buffers or Netty, which Hulse does not use"),
+    (
+        &["batchedwrite"],
+        "each transaction log record is written as its own entry; bookies batch entries when they write",
+    ),
+    (
+        &["unackedranges"],
+        "all acknowledgements of a subscription are stored, with no limit on the number of unacknowledged ranges",
+    ),
+    (
+        &["allocator", "netty", "jvm", "onoom", "zerocopy"],
+        "the key tunes the JVM, its buffers or Netty, which Hulse does not use",
+    ),
 ];
 
 /// Returns the reason why `key` has no effect, or `None` if no specific reason is known.

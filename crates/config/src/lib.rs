@@ -173,7 +173,9 @@ pub enum ConfigError {
     BadSet { argument: String },
     #[error("{key}={value} ({from}) is not allowed: expected {expected}")]
     BadValue { key: &'static str, value: String, from: Source, expected: &'static str },
-    #[error("{key} ({from}) refers to an environment variable that is not set: set {variable}, or write the value itself")]
+    #[error(
+        "{key} ({from}) refers to an environment variable that is not set: set {variable}, or write the value itself"
+    )]
     Unset { key: &'static str, from: Source, variable: String },
     #[error("internalListenerName=`{name}` is not one of the names in advertisedListeners")]
     NoListener { name: String },
@@ -181,7 +183,9 @@ pub enum ConfigError {
         "authorizationEnabled=true needs authenticationEnabled=true: permissions can only be checked for authenticated clients"
     )]
     RightsOfNobody,
-    #[error("{key} is set but has no effect on its own: set {switch}=true to enforce it, or {switch}=false to run without it")]
+    #[error(
+        "{key} is set but has no effect on its own: set {switch}=true to enforce it, or {switch}=false to run without it"
+    )]
     Unsaid { key: &'static str, switch: &'static str },
     #[error(transparent)]
     Unprotected(#[from] Unprotected),
@@ -505,8 +509,7 @@ mod tests {
         ] {
             assert_eq!(name(value).as_deref(), Ok(expected), "{value}");
         }
-        let unset =
-            "clusterName (--set) refers to an environment variable that is not set: set OTHER, or write the value itself";
+        let unset = "clusterName (--set) refers to an environment variable that is not set: set OTHER, or write the value itself";
         assert_eq!(name("x${OTHER}"), Err(unset.to_owned()));
         // An unset variable is an error only in a key that the process uses.
         assert!(collect(&[], &["narExtractionDirectory=${java.io.tmpdir}"]).is_ok());

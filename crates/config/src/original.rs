@@ -18,7 +18,7 @@ static VALUES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
 });
 
 /// Returns whether Pulsar or BookKeeper has this key. Any key with a pass-through prefix counts.
-pub fn has(key: &str) -> bool {
+pub(crate) fn has(key: &str) -> bool {
     VALUES.contains_key(key) || FAMILIES.iter().any(|beginning| key.starts_with(beginning))
 }
 

@@ -144,7 +144,11 @@ const TABLE: &[Protection] = &[
         switch: None,
         keys: &[("tokenSettingPrefix", "")],
     },
-    Protection { why: "this process stores nothing in ZooKeeper", switch: None, keys: &[("zkEnableSecurity", "false")] },
+    Protection {
+        why: "this process stores nothing in ZooKeeper",
+        switch: None,
+        keys: &[("zkEnableSecurity", "false")],
+    },
     Protection {
         why: "Hulse does not check which user starts the process; restrict that in the operating system",
         switch: None,

@@ -7,7 +7,7 @@ use super::secrets::shown;
 use super::{ConfigError, Source, Values};
 
 /// The type of a configuration value: how it is parsed, and a description of the valid values for error messages.
-pub trait Parse: Sized {
+pub(crate) trait Parse: Sized {
     const EXPECTED: &'static str;
     fn parse(text: &str) -> Option<Self>;
 }

@@ -114,7 +114,9 @@ pub(crate) fn explain_absent(values: &Values) {
     for (key, value, absent) in values.absent_of_bookie() {
         match absent {
             Absent::Needless(why) => needless.entry(why).or_default().push(key),
-            Absent::NotThere(why) => warn!(key, value, why, "this configuration key asks for an unsupported feature and is ignored"),
+            Absent::NotThere(why) => {
+                warn!(key, value, why, "this configuration key asks for an unsupported feature and is ignored")
+            }
             Absent::Unknown(Some(meant)) => warn!(key, "unknown configuration key; did you mean {meant}?"),
             Absent::Unknown(None) => warn!(key, "unknown configuration key"),
         }
@@ -348,7 +350,10 @@ async fn open_storage(
     let opening = tokio::task::spawn_blocking(move || Storage::open_on(&config, logs, tiers.disks));
     let (storage, folders) = opening.await??;
     for recovered in folders.iter().filter_map(|folder| folder.found.as_ref().ok()) {
-        found::report(recovered, "ledgers that may have had entries there return an error for them instead of reporting that they do not exist");
+        found::report(
+            recovered,
+            "ledgers that may have had entries there return an error for them instead of reporting that they do not exist",
+        );
     }
     Ok(Arc::new(storage))
 }

@@ -174,7 +174,11 @@ async fn copy(
         let (is_called_off, target) = (is_called_off.clone(), target.clone());
         let report = move |now: Progress| {
             progress.send_replace(now);
-            if is_called_off.load(Ordering::Relaxed) { Err(io::Error::other("the backup was cancelled")) } else { Ok(()) }
+            if is_called_off.load(Ordering::Relaxed) {
+                Err(io::Error::other("the backup was cancelled"))
+            } else {
+                Ok(())
+            }
         };
         let copy = move || {
             let mut report = report;

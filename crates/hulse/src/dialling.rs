@@ -17,15 +17,15 @@ pub(crate) enum DiallingError {
         "{key}={given} is not supported: expected PEM; convert a PKCS12 key store with `openssl pkcs12 -in STORE.p12 -nodes -out FILE.pem`, and a JKS key store first with `keytool -importkeystore -srckeystore STORE.jks -destkeystore STORE.p12 -deststoretype PKCS12`"
     )]
     NotPem { key: &'static str, given: String },
-    #[error(
-        "TLS to bookies needs the CA certificates that verify them: set bookkeeperTLSTrustCertsFilePath (PEM)"
-    )]
+    #[error("TLS to bookies needs the CA certificates that verify them: set bookkeeperTLSTrustCertsFilePath (PEM)")]
     NobodyTrusted,
     #[error("{set} is set, but not {missing}: a client certificate and its private key must be set together")]
     Half { set: &'static str, missing: &'static str },
     #[error("cannot set up TLS for connections to {whom}")]
     Tls { whom: &'static str, source: TlsError },
-    #[error("brokerClientAuthenticationPlugin authenticates with a client certificate, which needs TLS: set {switch}=true")]
+    #[error(
+        "brokerClientAuthenticationPlugin authenticates with a client certificate, which needs TLS: set {switch}=true"
+    )]
     Certificate { switch: &'static str },
 }
 

@@ -63,9 +63,7 @@ pub(crate) enum PortError {
         "cannot listen on {address} (bindAddresses): it must be an address of this machine with a port that is not in use"
     )]
     Further { address: SocketAddr, source: std::io::Error },
-    #[error(
-        "bindAddresses has a port for `{listener}`: add the address for its clients to advertisedListeners"
-    )]
+    #[error("bindAddresses has a port for `{listener}`: add the address for its clients to advertisedListeners")]
     NotAdvertised { listener: String },
     #[error(transparent)]
     Tls(#[from] TlsPortError),

@@ -83,7 +83,10 @@ async fn collect(
         // `Empty` occurs, for example, after a start in which the metadata was discarded together with the log.
         Ok(_) | Err(GarbageError::Empty) => {}
         Err(error) => {
-            warn!(error = cli_tools::chain(&error), "cannot garbage-collect the ledgers that were deleted before the last shutdown")
+            warn!(
+                error = cli_tools::chain(&error),
+                "cannot garbage-collect the ledgers that were deleted before the last shutdown"
+            )
         }
     }
 }

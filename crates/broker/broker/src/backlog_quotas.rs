@@ -13,7 +13,10 @@ impl Broker {
     /// disabled. On return every open topic has been checked; the effects on producers and subscriptions may still be
     /// in progress.
     pub async fn check_backlog_quotas(&self) {
-        #[expect(clippy::disallowed_methods, reason = "the time is only reported as a metric; no decision depends on it")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the time is only reported as a metric; no decision depends on it"
+        )]
         let started = Instant::now();
         self.ask_shards(|reply| Command::CheckQuotas { reply }).await;
         self.inner().quota_checks.lock().add(started.elapsed());

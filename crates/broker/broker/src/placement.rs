@@ -181,7 +181,8 @@ impl Broker {
             None => return Ok(()),
         }
         if self.inner().tenancy.address_of_owner(&bundle).await?.is_some_and(|owner| owner != brokers[to]) {
-            let message = format!("a client lookup assigned {bundle} to another broker before `{to}` took it: try again");
+            let message =
+                format!("a client lookup assigned {bundle} to another broker before `{to}` took it: try again");
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
         Ok(())
@@ -198,8 +199,10 @@ impl Broker {
             return Ok(isolation.clone());
         }
         let stored = read?;
-        let isolation =
-            Arc::new(Isolation::new(&stored, |error| tracing::warn!(%error, "ignoring an invalid namespace isolation policy")));
+        let isolation = Arc::new(Isolation::new(
+            &stored,
+            |error| tracing::warn!(%error, "ignoring an invalid namespace isolation policy"),
+        ));
         *last = Some((stored, isolation.clone()));
         Ok(isolation)
     }
@@ -238,7 +241,10 @@ impl Broker {
         if stayed.is_empty() {
             return Ok(());
         }
-        Err(not_ready(format!("the policy is stored, but these namespaces have yet to be unloaded: {}", stayed.join(", "))))
+        Err(not_ready(format!(
+            "the policy is stored, but these namespaces have yet to be unloaded: {}",
+            stayed.join(", ")
+        )))
     }
 
     /// Deletes an isolation policy without moving any bundle. Idempotent.

@@ -72,7 +72,8 @@ pub fn coordinators_topic() -> TopicName {
 }
 
 fn log_of(coordinator: u64) -> TopicName {
-    TopicName::parse(&format!("persistent://pulsar/system/__transaction_log_{coordinator}")).expect("the topic name is valid")
+    TopicName::parse(&format!("persistent://pulsar/system/__transaction_log_{coordinator}"))
+        .expect("the topic name is valid")
 }
 
 /// The reason why a request to a coordinator failed.

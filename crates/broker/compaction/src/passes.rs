@@ -38,7 +38,9 @@ pub enum CompactionError {
     TooManyMessages { max_messages: u64 },
     #[error("entry {at} was read after {last}")]
     OutOfOrder { at: MessageId, last: MessageId },
-    #[error("the entries changed between compaction passes: first {first} entries up to {first_last:?}, then {now} up to {now_last:?}")]
+    #[error(
+        "the entries changed between compaction passes: first {first} entries up to {first_last:?}, then {now} up to {now_last:?}"
+    )]
     Changed { first: u64, first_last: Option<MessageId>, now: u64, now_last: Option<MessageId> },
 }
 

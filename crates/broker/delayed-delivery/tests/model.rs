@@ -185,7 +185,10 @@ impl Owner {
             _ => {}
         }
         self.jobs.extend(self.index.jobs(BUCKET_ENTRIES));
-        assert!(self.durable.ledgers.keys().all(|ledger| self.durable.named.contains(ledger)), "a ledger is not listed in the cursor");
+        assert!(
+            self.durable.ledgers.keys().all(|ledger| self.durable.named.contains(ledger)),
+            "a ledger is not listed in the cursor"
+        );
     }
 
     /// Runs without faults until nothing has happened for longer than any retry pause, and checks that every due entry

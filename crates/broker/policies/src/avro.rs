@@ -71,8 +71,8 @@ impl Schema {
     /// # Errors
     /// The text is not a valid schema, or is nested too deeply.
     pub fn parse(text: &[u8]) -> Result<Self, AvroError> {
-        let json: Value =
-            serde_json::from_slice(text).map_err(|error| AvroError(format!("the schema is not valid JSON: {error}")))?;
+        let json: Value = serde_json::from_slice(text)
+            .map_err(|error| AvroError(format!("the schema is not valid JSON: {error}")))?;
         let mut parser = Parser { named: Vec::new(), names: HashMap::new() };
         let root = parser.kind(&json, "", 0)?;
         Ok(Self { root, named: parser.named, names: parser.names })

@@ -299,7 +299,9 @@ impl OwnershipShell {
         };
         match deleted {
             Ok(()) => tracing::info!(bundle = %bundle, "bundle unloaded"),
-            Err(error) => tracing::warn!(bundle = %bundle, %error, "bundle unloaded, but its ownership node could not be deleted"),
+            Err(error) => {
+                tracing::warn!(bundle = %bundle, %error, "bundle unloaded, but its ownership node could not be deleted")
+            }
         }
     }
 
@@ -378,7 +380,9 @@ impl OwnershipShell {
                 self.unload(bundle).await;
             }
             // If the session is lost, all bundles are given up. After a mere interruption the check is repeated.
-            Err(error) => tracing::debug!(bundle = %bundle, %error, "cannot check whether this broker still owns the bundle"),
+            Err(error) => {
+                tracing::debug!(bundle = %bundle, %error, "cannot check whether this broker still owns the bundle")
+            }
         }
     }
 

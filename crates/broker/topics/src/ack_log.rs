@@ -166,7 +166,8 @@ impl AckLog {
         let name = name_of(&self.topic, &self.subscription);
         let found = whose(context, &self.topic, &self.subscription).await.map_err(|error| failed(&name, &error))?;
         if found == Whose::Others {
-            let message = format!("pending-ack log `{name}` belongs to another topic: give the subscription another name");
+            let message =
+                format!("pending-ack log `{name}` belongs to another topic: give the subscription another name");
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         }
         let config =
@@ -195,7 +196,9 @@ impl AckLog {
                 Order::Delete => return Some(Then::Delete),
                 Order::Stats(reply) => drop(reply.send(Err(error.clone()))),
                 Order::Tick => {}
-                Order::Write(_) | Order::Forget { .. } => unreachable!("these commands are sent only after the `Opened` event"),
+                Order::Write(_) | Order::Forget { .. } => {
+                    unreachable!("these commands are sent only after the `Opened` event")
+                }
             }
         }
         None

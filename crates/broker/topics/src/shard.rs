@@ -368,7 +368,10 @@ impl<G: Ground> Shard<G> {
             // lifetime counts as a lost session, even if that has not been reported yet. Requests sent meanwhile belong
             // to the next owners.
             if now.monotonic_ms - last_turn > self.session_left_ms && !self.topics.is_empty() {
-                tracing::warn!(still_ms = now.monotonic_ms - last_turn, "process paused for longer than the metadata session may have lasted; closing all topics");
+                tracing::warn!(
+                    still_ms = now.monotonic_ms - last_turn,
+                    "process paused for longer than the metadata session may have lasted; closing all topics"
+                );
                 self.close_all(now, |_| true);
             }
             last_turn = now.monotonic_ms;

@@ -189,7 +189,9 @@ fn who_connects_and_says_nothing_does_not_delay_a_stop() {
         let mut answer = String::new();
         other.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("failed "), "{answer}");
-        tokio::time::timeout(Duration::from_secs(5), control.stop()).await.expect("shutdown does not wait for the silent client");
+        tokio::time::timeout(Duration::from_secs(5), control.stop())
+            .await
+            .expect("shutdown does not wait for the silent client");
         storage.close().await;
     });
 }

@@ -84,10 +84,7 @@ impl Folders {
                 let taken = held.take(configured);
                 if is_log && without_lost && (taken.is_err() || !folder.cookie_file().exists()) {
                     let why = taken.err().map_or("its cookie is missing".to_owned(), |error| cli_tools::chain(&error));
-                    error!(
-                        folder = configured,
-                        why, "journal directory is unusable; starting without it as requested"
-                    );
+                    error!(folder = configured, why, "journal directory is unusable; starting without it as requested");
                     logs.push(LogFolder { path: configured.clone(), disk: Err(why.into()) });
                     continue;
                 }

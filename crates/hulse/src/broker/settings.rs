@@ -21,9 +21,7 @@ pub(super) struct Site {
 /// A missing key or an invalid combination of keys.
 #[derive(Debug, Error)]
 pub(super) enum SettingsError {
-    #[error(
-        "clusterName is not set: set it to the name that was given to `hulse initialize-cluster-metadata`"
-    )]
+    #[error("clusterName is not set: set it to the name that was given to `hulse initialize-cluster-metadata`")]
     NoCluster,
     #[error(
         "metadataStoreUrl is not set: expected for example zk:host:2181 or etcd:http://host:2379; to run without a metadata store, use `hulse standalone`"

@@ -305,7 +305,9 @@ impl Promises {
         for (ledger, entry, expected) in &self.entries {
             match node.bookie.read(*ledger, EntryId(*entry)) {
                 Ok(found) => assert_eq!(found, *expected, "{ledger}:{entry}"),
-                Err(BookieError::Damaged { .. } | BookieError::UnknownLedgerState { .. }) => fate = "corruption is reported",
+                Err(BookieError::Damaged { .. } | BookieError::UnknownLedgerState { .. }) => {
+                    fate = "corruption is reported"
+                }
                 Err(error) => assert!(is_reported, "{ledger}:{entry} is missing, and no warning was logged: {error}"),
             }
         }

@@ -91,7 +91,11 @@ impl Switches {
             (self.stream_storage_port, "--stream-storage-port"),
         ];
         for (port, switch) in ports.into_iter().filter_map(|(port, switch)| Some((port?, switch))) {
-            warn!(switch, port, "this port option has no effect: the bookie and the metadata store are only reachable inside this process");
+            warn!(
+                switch,
+                port,
+                "this port option has no effect: the bookie and the metadata store are only reachable inside this process"
+            );
         }
     }
 }

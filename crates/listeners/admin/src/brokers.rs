@@ -105,7 +105,9 @@ async fn shut_down(State(admin): State<Admin>, Asked(query): Asked<ShutdownQuery
     if query.max_concurrent_unload_per_sec.is_some_and(|rate| rate > 0) {
         return Err(Refusal::not_yet("unloading bundles at a limited rate (`maxConcurrentUnloadPerSec`) is"));
     }
-    let stop = admin.settings().stop.ok_or_else(|| Refusal::precondition("this broker cannot be shut down over HTTP because it does not run in its own process"))?;
+    let stop = admin.settings().stop.ok_or_else(|| {
+        Refusal::precondition("this broker cannot be shut down over HTTP because it does not run in its own process")
+    })?;
     stop();
     reply::done()
 }

@@ -25,7 +25,10 @@ pub(crate) async fn check(broker: &Broker) -> Result<(), Refusal> {
         publish(broker).await
     };
     tokio::time::timeout(DEADLINE, checks).await.unwrap_or_else(|_| {
-        Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the health check timed out: its message was not stored within 30 s"))
+        Err(Refusal::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "the health check timed out: its message was not stored within 30 s",
+        ))
     })
 }
 

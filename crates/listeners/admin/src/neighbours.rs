@@ -107,14 +107,20 @@ impl OverHttp {
         let mut request = http_client::Request { method, body, ..http_client::Request::get(&address) };
         request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let shown = self.options.credentials.authorization().await.map_err(|error| {
-            BrokerError::new(Kind::Unknown, format!("cannot obtain credentials for a request to the broker at {url}: {}", because(&error)))
+            BrokerError::new(
+                Kind::Unknown,
+                format!("cannot obtain credentials for a request to the broker at {url}: {}", because(&error)),
+            )
         })?;
         if let Some(shown) = shown.and_then(|shown| HeaderValue::from_str(&shown).ok()) {
             request.headers.insert(header::AUTHORIZATION, shown);
         }
         let answer = http_client::send(request, LIMITS, self.options.tls.as_ref()).await;
         let http_client::Answer { status, body, .. } = answer.map_err(|error| {
-            BrokerError::new(Kind::ServiceNotReady, format!("the request to the broker at {url} failed: {}", because(&error)))
+            BrokerError::new(
+                Kind::ServiceNotReady,
+                format!("the request to the broker at {url} failed: {}", because(&error)),
+            )
         })?;
         let value = if body.is_empty() { Some(Value::Null) } else { serde_json::from_slice(&body).ok() };
         if status.is_success() {
@@ -124,7 +130,9 @@ impl OverHttp {
         }
         let reason = value.as_ref().and_then(|value| value["reason"].as_str());
         let reason = reason.unwrap_or(match status {
-            StatusCode::UNAUTHORIZED => "authentication with another broker failed: check brokerClientAuthenticationPlugin",
+            StatusCode::UNAUTHORIZED => {
+                "authentication with another broker failed: check brokerClientAuthenticationPlugin"
+            }
             _ => "another broker refused the request without giving a reason",
         });
         Err(BrokerError::new(kind(status), reason))

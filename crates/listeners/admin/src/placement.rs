@@ -164,7 +164,9 @@ async fn join_group(State(admin): State<Admin>, found: Found, name: String) -> A
         return Err(Refusal::precondition("antiAffinityGroup can't be empty"));
     }
     if name.len() > MAX_GROUP_BYTES {
-        return Err(Refusal::precondition(format!("the name of an anti-affinity group may have at most {MAX_GROUP_BYTES} bytes")));
+        return Err(Refusal::precondition(format!(
+            "the name of an anti-affinity group may have at most {MAX_GROUP_BYTES} bytes"
+        )));
     }
     keep_apart(&admin, &found, Some(name)).await
 }

@@ -167,7 +167,11 @@ async fn choose(admin: &Admin, found: &Found) -> Result<TopicName, Refusal> {
     let chosen = match found.param("number") {
         Some(number) => match number.parse().ok().filter(|index| *index < count) {
             Some(index) => topic.partition(index),
-            None => return Err(Refusal::not_found(format!("partition `{number}` does not exist: {topic} has {count} partitions"))),
+            None => {
+                return Err(Refusal::not_found(format!(
+                    "partition `{number}` does not exist: {topic} has {count} partitions"
+                )));
+            }
         },
         None if count == 0 => topic,
         None => {

@@ -58,7 +58,8 @@ fn schema_of(body: Body) -> Result<Schema, Refusal> {
 /// needs no definition.
 fn pair_of(text: &str) -> Result<Bytes, Refusal> {
     let wrong = |why: String| Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, why);
-    let pair: Value = serde_json::from_str(text).map_err(|error| wrong(format!("invalid key-value schema: {error}")))?;
+    let pair: Value =
+        serde_json::from_str(text).map_err(|error| wrong(format!("invalid key-value schema: {error}")))?;
     let part = |name: &str| match pair.get(name) {
         None | Some(Value::Null) => String::new(),
         Some(Value::String(text)) => text.clone(),

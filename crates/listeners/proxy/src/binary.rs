@@ -203,9 +203,10 @@ impl Guest {
             Ok(welcome @ Command::Connected(_)) => Ok((broker, welcome)),
             // Without proxy authentication, a multi-step authentication runs directly between client and broker.
             Ok(challenge @ Command::AuthChallenge(_)) if self.identity.is_none() => Ok((broker, challenge)),
-            Ok(Command::Error(error)) => {
-                Err(Refusal { code: error.error(), message: format!("the broker rejected the connection: {}", error.message) })
-            }
+            Ok(Command::Error(error)) => Err(Refusal {
+                code: error.error(),
+                message: format!("the broker rejected the connection: {}", error.message),
+            }),
             Ok(_) => Err(Refusal::not_ready(format!("broker {place} sent an unexpected response to the handshake"))),
             Err(error) => Err(DialError::Unreachable(place, error).into()),
         }

@@ -217,7 +217,9 @@ impl Brokers {
             let is_read = found.is_ok();
             match found {
                 Ok(found) => *self.known.lock() = found,
-                Err(error) if was_read => warn!(%error, "cannot read the list of brokers from the metadata store; keeping the previous list"),
+                Err(error) if was_read => {
+                    warn!(%error, "cannot read the list of brokers from the metadata store; keeping the previous list")
+                }
                 Err(_) => {}
             }
             was_read = is_read;

@@ -46,7 +46,9 @@ impl Renewal {
             (Asked | AskedForBroker, Event::TimeOver) | (Impossible, Event::TimeOver | Event::BrokerAsks) => {
                 (*self, Effect::Close("the client's credentials have expired and were not refreshed"))
             }
-            (Held | Impossible, Event::ClientAnswers) => (*self, Effect::Close("the client sent credentials that were not requested")),
+            (Held | Impossible, Event::ClientAnswers) => {
+                (*self, Effect::Close("the client sent credentials that were not requested"))
+            }
         };
         effect
     }

@@ -105,7 +105,10 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
             };
         }
         Some("ws") if !settings.web_sockets => {
-            return refuse(StatusCode::NOT_FOUND, "WebSocket forwarding is disabled on this proxy (webSocketServiceEnabled)");
+            return refuse(
+                StatusCode::NOT_FOUND,
+                "WebSocket forwarding is disabled on this proxy (webSocketServiceEnabled)",
+            );
         }
         Some("admin" | "lookup" | "topics" | "ws") => {}
         _ => return refuse(StatusCode::NOT_FOUND, "there is no such page"),
@@ -117,7 +120,9 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
     }
     headers.remove(header::CONTENT_LENGTH);
     // The HTTP server has already read the body and enforced its size limit.
-    let Ok(body) = to_bytes(body, usize::MAX).await else { return refuse(StatusCode::BAD_REQUEST, "cannot read the request body") };
+    let Ok(body) = to_bytes(body, usize::MAX).await else {
+        return refuse(StatusCode::BAD_REQUEST, "cannot read the request body");
+    };
     let errand = Errand { method: head.method, path: path_of(&head.uri), headers, body };
     let Ok(answer) = timeout(settings.http_timeout, pass_on(shared, errand)).await else {
         let reason = "the broker did not respond in time (httpProxyTimeout); it may still execute the request";
@@ -166,7 +171,8 @@ async fn vouch(
     })?;
     // Leading or trailing whitespace would be stripped from the header, which would turn the role into a different one.
     let role = HeaderValue::from_str(&identity.role).ok().filter(|_| identity.role.trim() == &*identity.role);
-    let role = role.ok_or_else(|| Refusal(StatusCode::FORBIDDEN, "the role cannot be represented in an HTTP header".to_owned()))?;
+    let role = role
+        .ok_or_else(|| Refusal(StatusCode::FORBIDDEN, "the role cannot be represented in an HTTP header".to_owned()))?;
     headers.insert(ORIGINAL, role);
     if !headers.contains_key(header::AUTHORIZATION) {
         headers.remove(METHOD);
@@ -208,7 +214,10 @@ async fn pass_on(shared: &Shared, mut errand: Errand) -> Result<Response<Incomin
         let Some(broker) = confirm(shared, &errand, &there).await else { return Ok(answer) };
         (stream, place, errand.path) = (brokers.dial(&broker).await?, there, path);
     }
-    Err(Refusal(StatusCode::BAD_GATEWAY, "too many redirects: the brokers do not agree on which of them serves this request".to_owned()))
+    Err(Refusal(
+        StatusCode::BAD_GATEWAY,
+        "too many redirects: the brokers do not agree on which of them serves this request".to_owned(),
+    ))
 }
 
 fn redirect(answer: &Response<Incoming>, is_tls: bool) -> Option<(Place, String)> {

@@ -28,7 +28,9 @@ pub(super) enum CloseReason {
     #[error("the peer has stopped reading, and other consumers are waiting for the memory that its messages hold")]
     NotReading,
     /// The peer stalled in the middle of a large frame. It may resend the frame when it reconnects.
-    #[error("the peer stalled in the middle of a large frame, and other connections are waiting for the memory that the frame holds")]
+    #[error(
+        "the peer stalled in the middle of a large frame, and other connections are waiting for the memory that the frame holds"
+    )]
     NotSending,
     #[error("evicted before completing the handshake because a connection limit was reached")]
     Replaced,

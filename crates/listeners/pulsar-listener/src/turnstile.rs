@@ -83,7 +83,11 @@ mod tests {
                 while before < 1000 {
                     tokio::task::yield_now().await;
                     let now = through.load(Relaxed);
-                    assert!(now - before <= 2 * most, "{} tasks passed between two runs of an unrelated task", now - before);
+                    assert!(
+                        now - before <= 2 * most,
+                        "{} tasks passed between two runs of an unrelated task",
+                        now - before
+                    );
                     before = now;
                 }
             });

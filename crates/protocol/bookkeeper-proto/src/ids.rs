@@ -55,7 +55,9 @@ impl fmt::Display for BookieId {
 
 /// The error for text that is not a valid bookie id.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("`{id}` does not name a bookie: expected only letters, digits and the characters - . : _ and not the name `readonly`")]
+#[error(
+    "`{id}` does not name a bookie: expected only letters, digits and the characters - . : _ and not the name `readonly`"
+)]
 pub struct BookieIdError {
     id: String,
 }

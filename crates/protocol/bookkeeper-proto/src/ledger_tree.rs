@@ -52,7 +52,8 @@ impl LedgerTreeWalk {
     /// Takes the children of [`LedgerTreeWalk::next_directory`]. A directory without children is not an error, because
     /// directories vanish with their last ledger during the walk.
     pub fn listed(&mut self, children: &[String]) -> Result<(), UnexpectedNode> {
-        let (directory, below) = self.waiting.pop().expect("`listed` is called only after `next_directory` returned a path");
+        let (directory, below) =
+            self.waiting.pop().expect("`listed` is called only after `next_directory` returned a path");
         for name in children {
             let path = format!("{directory}/{name}");
             match below {

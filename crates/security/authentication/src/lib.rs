@@ -86,7 +86,9 @@ impl Refused {
 /// Invalid authentication settings. The message is meant for the operator who starts the process.
 #[derive(Debug, thiserror::Error)]
 pub enum BadSettings {
-    #[error("authentication is enabled, but no provider is configured: set authenticationProviders, or anonymousUserRole")]
+    #[error(
+        "authentication is enabled, but no provider is configured: set authenticationProviders, or anonymousUserRole"
+    )]
     NoProvider,
     #[error("authenticationProviders names {0}: {1}")]
     Provider(String, &'static str),

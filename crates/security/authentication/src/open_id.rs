@@ -205,10 +205,16 @@ impl OpenId {
             issuer.change(|kept| kept.tried = Some(now()));
             match self.fetch(&issuer.url).await {
                 Ok(keys) => {
-                    info!(issuer = issuer.url, keys = keys.len(), "fetched the signing keys of an OpenID Connect issuer");
+                    info!(
+                        issuer = issuer.url,
+                        keys = keys.len(),
+                        "fetched the signing keys of an OpenID Connect issuer"
+                    );
                     issuer.change(|kept| (kept.keys, kept.fetched) = (keys.into(), Some(now())));
                 }
-                Err(reason) => warn!(issuer = issuer.url, reason, "cannot fetch the signing keys of an OpenID Connect issuer"),
+                Err(reason) => {
+                    warn!(issuer = issuer.url, reason, "cannot fetch the signing keys of an OpenID Connect issuer")
+                }
             }
             // Restart the retry delay, or the tasks that waited for the lock would each try again in turn.
             issuer.change(|kept| kept.tried = Some(now()));
@@ -229,7 +235,8 @@ impl OpenId {
         if !answer.status.is_success() {
             return Err(format!("the issuer responded with {}", answer.status));
         }
-        serde_json::from_slice(&answer.body).map_err(|_| "the issuer's response is not the expected JSON document".to_owned())
+        serde_json::from_slice(&answer.body)
+            .map_err(|_| "the issuer's response is not the expected JSON document".to_owned())
     }
 }
 

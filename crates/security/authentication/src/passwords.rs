@@ -57,7 +57,10 @@ impl Passwords {
                 .ok_or_else(|| wrong(format!("line {} is not `USER:HASH`, as htpasswd writes it", at + 1)))?;
             let key = hmac::Key::new(hmac::HMAC_SHA256, hash.as_bytes());
             let Some(hash) = Hash::parse(hash.trim_end().trim_end_matches(':')) else {
-                warn!(user, "this user cannot log in with basic authentication: the password hash is not in a supported htpasswd format");
+                warn!(
+                    user,
+                    "this user cannot log in with basic authentication: the password hash is not in a supported htpasswd format"
+                );
                 users.remove(user);
                 continue;
             };

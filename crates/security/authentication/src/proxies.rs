@@ -32,10 +32,14 @@ impl ProxySettings {
         let original = original.filter(|original| !original.trim().is_empty());
         match (self.is_proxy(role), original) {
             (true, None) => Err(Refused::new("a proxy must name the original principal")),
-            (true, Some(original)) if self.is_proxy(original) => Err(Refused::new("the original principal must not be a proxy role")),
+            (true, Some(original)) if self.is_proxy(original) => {
+                Err(Refused::new("the original principal must not be a proxy role"))
+            }
             (true, Some(_)) | (false, None) => Ok(()),
             (false, Some(original)) if original == role && own_name == OwnName::Allowed => Ok(()),
-            (false, Some(_)) => Err(Refused::new("the client names an original principal, but its role is not one of proxyRoles")),
+            (false, Some(_)) => {
+                Err(Refused::new("the client names an original principal, but its role is not one of proxyRoles"))
+            }
         }
     }
 }

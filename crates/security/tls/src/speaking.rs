@@ -125,11 +125,7 @@ mod tests {
             (" tlsv1.2 ", "", Ok((1, 9))),
             ("", ecdhe, Ok((2, 1))),
             ("", "ECDHE-RSA-AES128-GCM-SHA256:ECDHE-RSA-AES256-GCM-SHA384", Ok((2, 2))),
-            (
-                "TLSv1.3,TLSv1.1",
-                "",
-                Err("`TLSv1.1` is not a supported TLS version: expected TLSv1.3, TLSv1.2"),
-            ),
+            ("TLSv1.3,TLSv1.1", "", Err("`TLSv1.1` is not a supported TLS version: expected TLSv1.3, TLSv1.2")),
             ("SSLv3", "", Err("`SSLv3`")),
             ("", "TLS_RSA_WITH_AES_128_CBC_SHA", Err("TLS_AES_256_GCM_SHA384, TLS_AES_128_GCM_SHA256")),
             ("", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,NULL", Err("`NULL`")),

@@ -143,7 +143,9 @@ impl Worker {
                 }
                 Ok(false) => {}
                 // One malformed marker must not block the other ledgers.
-                Err(error @ NodeError::Bad { .. }) => warn!(%ledger, %error, "skipping a ledger with a malformed under-replication marker"),
+                Err(error @ NodeError::Bad { .. }) => {
+                    warn!(%ledger, %error, "skipping a ledger with a malformed under-replication marker")
+                }
                 Err(error) => {
                     self.candidates.add(ledger);
                     return Err(error);

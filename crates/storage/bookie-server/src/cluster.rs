@@ -36,7 +36,9 @@ pub enum JoinError {
          write `zk+{found}://…`"
     )]
     OtherLayout { path: String, configured: &'static str, found: &'static str },
-    #[error("the flat layout of ledger metadata is not supported: migrate the cluster to the `hierarchical` layout first")]
+    #[error(
+        "the flat layout of ledger metadata is not supported: migrate the cluster to the `hierarchical` layout first"
+    )]
     FlatLayout,
     #[error("cannot parse the ledger layout at `{path}`")]
     UnknownLayout { path: String, source: LayoutError },

@@ -56,7 +56,9 @@ pub enum GarbageError {
     Metadata { path: String, source: MetadataError },
     #[error("unexpected node in the ledger metadata tree, so no ledger is deleted in this pass")]
     Tree(#[from] UnexpectedNode),
-    #[error("the metadata store lists no ledger at all, which is not accepted as proof: no ledger is deleted in this pass")]
+    #[error(
+        "the metadata store lists no ledger at all, which is not accepted as proof: no ledger is deleted in this pass"
+    )]
     Empty,
     #[error("`{path}` is now `{found}`, but this bookie belongs to `{ours}`: no ledger is deleted in this pass")]
     OtherCluster { path: String, found: String, ours: String },

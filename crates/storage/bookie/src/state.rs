@@ -516,7 +516,8 @@ impl LogState {
             Err(_) => self.damage_suspecting(id).next(),
         };
         if let Some((segment, range)) = lost {
-            let (file, detail) = (segment.file_name().into(), "the record failed verification when the segment was scanned".into());
+            let (file, detail) =
+                (segment.file_name().into(), "the record failed verification when the segment was scanned".into());
             return BookieError::Damaged { ledger: id, entry, file, offset: range.offset, detail };
         }
         match unindexed().find(|damage| may_be_next(damage) && !is_next(damage)) {

@@ -250,7 +250,10 @@ fn a_lost_commit_casts_doubt_on_its_own_ledgers_only() {
         for ledger in 1..=3 {
             assert!(is_damaged(read(&core, ledger, 1)), "ledger {ledger}");
             assert!(read(&core, ledger, 0).is_ok() && read(&core, ledger, 2).is_ok());
-            assert!(is_absent(read(&core, ledger, 3)), "the ledger continues after the corruption, so its end is known");
+            assert!(
+                is_absent(read(&core, ledger, 3)),
+                "the ledger continues after the corruption, so its end is known"
+            );
         }
         assert!(read(&core, 9, 0).is_ok());
         assert!(is_absent(read(&core, 9, 1)), "the idle ledger ends where it ended");

@@ -58,7 +58,9 @@ fn check(storage: &Storage, entries: &BTreeMap<(i64, i64), usize>) -> Vec<ScrubF
                 assert_eq!(bytes, entry_bytes(*ledger, *entry, entry - 1, *len, 0));
                 assert!(!told.contains(&name), "{found:?}");
             }
-            Err(BookieError::NoLedger { .. }) if *ledger == 3 => assert!(!told.contains(&name), "entries of a deleted ledger are not reported"),
+            Err(BookieError::NoLedger { .. }) if *ledger == 3 => {
+                assert!(!told.contains(&name), "entries of a deleted ledger are not reported")
+            }
             Err(BookieError::Damaged { .. }) => assert!(told.contains(&name), "{name:?} is not among {found:?}"),
             Err(error) => panic!("{name:?}: {error:?}"),
         }

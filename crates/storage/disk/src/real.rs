@@ -152,7 +152,9 @@ fn tighten(root: &Path) {
         let mode = format!("{:o}", found.mode() & 0o777);
         match std::fs::set_permissions(&folder, Permissions::from_mode(PRIVATE_FOLDER)) {
             // Logged so that a user who had access through the group can find out why the access is gone.
-            Ok(()) => tracing::info!(folder = %folder.display(), mode, "restricted directory permissions to the owner (mode 700)"),
+            Ok(()) => {
+                tracing::info!(folder = %folder.display(), mode, "restricted directory permissions to the owner (mode 700)")
+            }
             Err(error) => {
                 tracing::warn!(folder = %folder.display(), %error, "directory is accessible to other users and its permissions cannot be changed; restrict them manually");
             }

@@ -520,7 +520,8 @@ impl LedgerWriter {
     fn send_pending(&self, position: usize, seat: Seat, out: &mut impl WriterEffects) {
         for add in &self.pending {
             if self.quorums.write_set(add.entry).any(|member| member == position) {
-                let bytes = add.again.clone().expect("a writer that replaces bookies keeps a copy of each pending entry");
+                let bytes =
+                    add.again.clone().expect("a writer that replaces bookies keeps a copy of each pending entry");
                 let (ledger, key) = (self.ledger, self.key);
                 let op = AddOp { ledger, entry: add.entry, key, recovery: false, bytes, owner: add.owner, seat };
                 out.push(WriterEffect::Send(op));

@@ -308,7 +308,11 @@ fn entries_are_verified() {
             let ledger = cluster.write(&[b"one", b"two"]).writer.ledger();
             cluster.bookie.overwrite(ledger, 1, flip(&cluster.bookie.stored(ledger, 1).unwrap(), at));
             assert_eq!(cluster.read(ledger, 1, 1, 1000).is_err(), is_seen, "byte {at}, {verify:?}");
-            assert_eq!(cluster.read(ledger, 0, 1, 1000).unwrap()[0], "one", "the entry before the corrupt one is readable");
+            assert_eq!(
+                cluster.read(ledger, 0, 1, 1000).unwrap()[0],
+                "one",
+                "the entry before the corrupt one is readable"
+            );
         }
     }
 }

@@ -150,7 +150,8 @@ impl<F: FnMut(EntryId, Bytes, &mut Effects)> WriterEffects for Translating<'_, F
         match effect {
             WriterEffect::Send(op) => self.out.push(Effect::Append { bookie: self.seats.at(op.seat).clone(), op }),
             WriterEffect::Confirmed { entry, bytes, .. } => {
-                let view = EntryView::parse(bytes, self.digest).expect("a confirmed entry has the bytes that were sent");
+                let view =
+                    EntryView::parse(bytes, self.digest).expect("a confirmed entry has the bytes that were sent");
                 (self.confirmed)(entry, view.payload(), self.out);
             }
             WriterEffect::ChangeEnsemble(change) => {

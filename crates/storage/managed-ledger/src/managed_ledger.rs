@@ -312,7 +312,9 @@ impl ManagedLedger {
 
     /// Sends an entry to the open ledger.
     fn send(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
-        let Writing::Open { appender, .. } = &mut self.writing else { unreachable!("the caller checked that the ledger is open") };
+        let Writing::Open { appender, .. } = &mut self.writing else {
+            unreachable!("the caller checked that the ledger is open")
+        };
         let first_index = self.sent_index;
         self.sent_index += u64::from(entry.messages);
         let prefix = EntryPrefix::new(now.unix_ms, self.sent_index - 1);
@@ -637,7 +639,9 @@ impl ManagedLedger {
     /// Called after a failed write, once the next ledger is recorded. Adds resume only when its bookies accept entries;
     /// if producers reconnected earlier, they would fail and reconnect endlessly.
     pub(super) fn open_when_writable(&mut self, appender: Box<Appender>, out: &mut Effects) {
-        let Writing::Recovering { cause, .. } = &self.writing else { unreachable!("the caller checked that recovery is in progress") };
+        let Writing::Recovering { cause, .. } = &self.writing else {
+            unreachable!("the caller checked that recovery is in progress")
+        };
         let cause = cause.clone();
         self.line.insert(appender.ledger(), crate::line::Part::default());
         self.writing = Writing::Refusing { appender, cause, ask_at: None };

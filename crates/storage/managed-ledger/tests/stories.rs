@@ -738,7 +738,7 @@ fn new_ledgers_lie_on_as_many_bookies_as_the_policy_says() {
         |config| OpenOptions { owner: 7, create_if_missing: true, config, properties: vec![], now: world.now };
     let error =
         block_on(ManagedLedger::open(&world.context, NAME, options(Some(config(quorums(5, 2, 2)))))).err().unwrap();
-    assert!(ledger::Chain(&error).to_string().contains("5 bookies are needed, and only 4 take entries"), "{error}");
+    assert!(ledger::Chain(&error).to_string().contains("5 bookies are needed, but only 4 are writable"), "{error}");
 }
 
 #[test]

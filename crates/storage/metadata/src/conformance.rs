@@ -498,7 +498,10 @@ pub async fn others_see_and_may_remove_an_ephemeral_node(subject: &dyn Subject) 
     assert!(seen.stat.ephemeral && !seen.stat.mine);
     let stat = other.put("/a/e", value("y"), Expected::Version(0)).await.unwrap();
     assert!(stat.ephemeral && !stat.mine);
-    assert!(store.get("/a/e").await.unwrap().unwrap().stat.mine, "a write by another session does not change the owner");
+    assert!(
+        store.get("/a/e").await.unwrap().unwrap().stat.mine,
+        "a write by another session does not change the owner"
+    );
     other.delete("/a/e", Expected::Version(1)).await.unwrap();
     expect(&mut watch, deleted("/a/e")).await;
     assert!(!store.exists("/a/e").await.unwrap());

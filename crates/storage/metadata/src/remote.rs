@@ -83,7 +83,9 @@ pub(crate) fn tell_interruption(servers: &str, before: SessionState, now: Sessio
         (SessionState::Alive, SessionState::Suspended) => {
             tracing::info!(servers, "lost contact with the metadata store; the session stays valid until it times out");
         }
-        (SessionState::Suspended, SessionState::Alive) => tracing::info!(servers, "contact with the metadata store is restored"),
+        (SessionState::Suspended, SessionState::Alive) => {
+            tracing::info!(servers, "contact with the metadata store is restored")
+        }
         _ => {}
     }
 }
@@ -111,9 +113,9 @@ impl Room {
         match timeout_at(deadline, self.bytes.acquire_many(wanted)).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) => Err(MetadataError::Closed),
-            Err(_) => {
-                Err(MetadataError::Unreachable { reason: "too many requests are already waiting for a response".into() })
-            }
+            Err(_) => Err(MetadataError::Unreachable {
+                reason: "too many requests are already waiting for a response".into(),
+            }),
         }
     }
 }

@@ -172,7 +172,11 @@ mod tests {
         let (second, replaced) = table.take(address, 'b').unwrap();
         assert_eq!((replaced, table.begin(first), table.begin(second)), (Some('a'), false, true));
         table.rest(first);
-        assert_eq!(table.take(address, 'c').unwrap_err(), Full::InAll, "an evicted connection does not become idle again");
+        assert_eq!(
+            table.take(address, 'c').unwrap_err(),
+            Full::InAll,
+            "an evicted connection does not become idle again"
+        );
     }
 
     proptest! {

@@ -313,7 +313,11 @@ impl Promises {
 
     fn recognise(&self, entry: &Seen) -> Result<u64, Broken> {
         let position = entry.position;
-        promise!(entry.payload.len() >= 12, "{} bytes at {position}: too short for any add that was sent", entry.payload.len());
+        promise!(
+            entry.payload.len() >= 12,
+            "{} bytes at {position}: too short for any add that was sent",
+            entry.payload.len()
+        );
         let token = u64::from_be_bytes(entry.payload[4..12].try_into().expect("eight bytes"));
         promise!(token < self.add_count(), "add {token} at {position} was never sent");
         promise!(entry.payload == self.payload(token), "the bytes of add {token} at {position} are not what was sent");

@@ -27,11 +27,7 @@ impl fmt::Debug for Root {
 
 /// The global options as (name, whether it takes a value, help text).
 pub(crate) const ROOT_OPTIONS: [(&str, bool, &str); 11] = [
-    (
-        "--admin-url",
-        true,
-        "HTTP address of a broker or proxy (default: from client.conf, else http://localhost:8080)",
-    ),
+    ("--admin-url", true, "HTTP address of a broker or proxy (default: from client.conf, else http://localhost:8080)"),
     (
         "--conf-file",
         true,

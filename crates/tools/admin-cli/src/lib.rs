@@ -129,7 +129,9 @@ impl Root {
             None | Some("text") => Ok(Format::Text),
             Some("json") => Ok(Format::Json),
             Some("table") => Ok(Format::Table),
-            Some(other) => Err(Failure::Usage(format!("invalid value in `--output {other}`: expected text, json or table"))),
+            Some(other) => {
+                Err(Failure::Usage(format!("invalid value in `--output {other}`: expected text, json or table")))
+            }
         }
     }
 
@@ -162,9 +164,7 @@ impl Root {
                 )));
             }
             _ => {
-                return Err(Failure::Usage(format!(
-                    "invalid admin URL {url}: expected http://HOST:PORT or https://…"
-                )));
+                return Err(Failure::Usage(format!("invalid admin URL {url}: expected http://HOST:PORT or https://…")));
             }
         };
         let seconds = self.get("--request-timeout").unwrap_or("300");

@@ -106,14 +106,15 @@ impl Remote {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
         if let Some(text) = self.credentials.authorization().await? {
-            let text =
-                HeaderValue::from_str(&text).map_err(|_| Failure::Usage("the credentials contain a line break".to_owned()))?;
+            let text = HeaderValue::from_str(&text)
+                .map_err(|_| Failure::Usage("the credentials contain a line break".to_owned()))?;
             headers.insert(header::AUTHORIZATION, text);
         }
         if request.method != "GET" {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(request.content_type));
         }
-        let method = Method::from_bytes(request.method.as_bytes()).expect("the verb table contains only valid HTTP methods");
+        let method =
+            Method::from_bytes(request.method.as_bytes()).expect("the verb table contains only valid HTTP methods");
         let body = request.body.clone().unwrap_or_default();
         let limits = Limits { time: self.timeout, answer_bytes: MAX_ANSWER_BYTES };
         Ok(http_client::send(http_client::Request { method, url, headers, body }, limits, self.tls.as_ref()).await?)

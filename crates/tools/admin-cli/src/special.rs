@@ -86,7 +86,9 @@ impl<S: Server> Work<'_, S> {
         let content = fs::read(file).map_err(|error| Failure::Usage(format!("cannot read {file}: {error}")))?;
         let between = format!("--{boundary}");
         if content.windows(between.len()).any(|here| here == between.as_bytes()) {
-            return Err(Failure::Usage(format!("{file} contains the multipart boundary `{between}` and cannot be uploaded: compress it first")));
+            return Err(Failure::Usage(format!(
+                "{file} contains the multipart boundary `{between}` and cannot be uploaded: compress it first"
+            )));
         }
         let metadata = r#"{"description":$description,"contact":$contact,"properties":$properties}"#;
         let metadata = self.order.body(metadata)?.unwrap_or_default();

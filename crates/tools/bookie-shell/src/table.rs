@@ -133,7 +133,12 @@ pub(crate) const COMMANDS: &[Command] = &[
         ],
         Act::LedgerMetadata,
     ),
-    command("deleteledger", "Delete a ledger", &[LEDGER, flag("f", "force", "Do not ask for confirmation")], Act::DeleteLedger),
+    command(
+        "deleteledger",
+        "Delete a ledger",
+        &[LEDGER, flag("f", "force", "Do not ask for confirmation")],
+        Act::DeleteLedger,
+    ),
     command(
         "readledger",
         "Print entries of a ledger",
@@ -196,7 +201,10 @@ pub(crate) const COMMANDS: &[Command] = &[
     command(
         "metaformat",
         "Delete the metadata of all ledgers and bookies, and initialize a new cluster",
-        &[flag("n", "nonInteractive", "Do not ask for confirmation"), flag("f", "force", "With -n: delete existing metadata")],
+        &[
+            flag("n", "nonInteractive", "Do not ask for confirmation"),
+            flag("f", "force", "With -n: delete existing metadata"),
+        ],
         Act::MetaFormat,
     ),
     command(
@@ -370,5 +378,4 @@ pub(crate) const COMMANDS: &[Command] = &[
     },
 ];
 
-const RENAME: &str =
-    "this version cannot rewrite bookie ids in ledger metadata; use BookKeeper's own shell";
+const RENAME: &str = "this version cannot rewrite bookie ids in ledger metadata; use BookKeeper's own shell";

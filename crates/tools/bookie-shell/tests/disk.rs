@@ -85,7 +85,9 @@ fn segments_and_what_is_in_them() {
     let logs = "--------- Printing the list of EntryLog/Ledger Files ---------\nDIR/ledgers/hulse/sorted/9.sorted\n\n";
     assert_eq!(run("listfilesondisc -log"), logs);
     assert!(run("readlog 9.sorted").contains("cannot read DIR/ledgers/hulse/sorted/9.sorted"));
-    assert!(run("localconsistencycheck").contains("9.sorted: its header is damaged, or of another version"));
+    assert!(
+        run("localconsistencycheck").contains("9.sorted: its header is corrupt or has an unsupported format version")
+    );
     std::fs::remove_file(sorted.join("9.sorted")).unwrap();
     assert!(run("lastmark").starts_with("LastLogMark : Journal Id - 1(1.seg), Pos - "));
     assert_eq!(run("localconsistencycheck"), "=== Performing local consistency check ===\n=== Check passed ===\n");

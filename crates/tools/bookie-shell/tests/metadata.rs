@@ -152,8 +152,7 @@ async fn ledger_metadata_through_a_file() {
     cluster.check(&format!("ledgermetadata -l 7 -dumptofile {path}"), "").await;
     assert_eq!(std::fs::read(path).unwrap(), bytes);
 
-    let already =
-        "! ledger 7 has metadata already: `-update` replaces it, but the ledger must not be in use\n";
+    let already = "! ledger 7 has metadata already: `-update` replaces it, but the ledger must not be in use\n";
     cluster.check(&format!("ledgermetadata -l 7 -restorefromfile {path}"), already).await;
     let updated = "successfully updated ledger metadata 7\n";
     cluster.check(&format!("ledgermetadata -l 7 -restorefromfile {path} -update"), updated).await;
@@ -273,7 +272,7 @@ async fn auto_recovery() {
     cluster.check("listunderreplicated -mr a:1 -emr b:1", "Under replicated ledger count: 0\n").await;
     cluster.check("queryautorecoverystatus", "CurrentRecoverLedgerInfo:\n\tLedgerId:7\tBookieId:worker\n").await;
 
-    let runs = "! bookie bookie-1 runs: stop it first\n";
+    let runs = "! bookie bookie-1 is still running: stop it first\n";
     cluster.check("decommissionbookie -bookieid bookie-1", runs).await;
     let decommissioned = "Ledgers of bookie gone that are not replicated yet: 0\n\
                           The ledgers stored in the given decommissioning bookie: gone are properly replicated\n\
@@ -281,7 +280,8 @@ async fn auto_recovery() {
     cluster.check("decommissionbookie -bookieid gone", decommissioned).await;
     assert!(!cluster.0.exists("/ledgers/cookies/gone").await.unwrap());
     cluster.put("/ledgers/underreplication/disable", b"").await;
-    let disabled = "! auto-recovery is disabled in this cluster: nobody would copy the ledgers of bookie gone\n";
+    let disabled =
+        "! auto-recovery is disabled in this cluster, so the ledgers of bookie gone would not be re-replicated\n";
     cluster.check("decommissionbookie -bookieid gone", disabled).await;
 }
 
@@ -355,7 +355,10 @@ async fn what_is_not_here_says_so() {
     }
     let help = cluster.run("help").await;
     assert!(help.contains("       listledgers "), "{help}");
-    assert!(help.lines().any(|line| line.trim().starts_with("readjournal ") && line.ends_with("(not supported)")), "{help}");
+    assert!(
+        help.lines().any(|line| line.trim().starts_with("readjournal ") && line.ends_with("(not supported)")),
+        "{help}"
+    );
     let options = "listledgers: List all ledgers of the cluster (this may take a long time)\n\
                    Usage: hulse shell listledgers [options]\n  \
                    -m, --meta                       Print metadata\n  \

@@ -225,7 +225,7 @@ fn what_a_bookie_has_is_copied_to_another() {
     assert!(left.starts_with("Ledger 7 is not recovered: too few bookies are free for segment 0"), "{left}");
     assert!(left.ends_with("Recovered ledgers: 0\n! 1 ledgers are not recovered\n"), "{left}");
 
-    let runs = format!("! bookie {stays} runs: stop it first\n");
+    let runs = format!("! bookie {stays} is still running: stop it first\n");
     assert_eq!(cluster.run(&format!("decommissionbookie -bookieid {stays}")), runs);
     cluster.stop();
 }

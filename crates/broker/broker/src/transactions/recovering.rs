@@ -46,7 +46,11 @@ pub(super) async fn recover(
     let (mut core, mut forgotten) = replayed(Coordinator::new(id, max_active, newest), &records);
     if is_batched {
         let restated = core.restate();
-        tracing::info!(coordinator = id, records = restated.len(), "rewriting batched transaction log records as one entry each");
+        tracing::info!(
+            coordinator = id,
+            records = restated.len(),
+            "rewriting batched transaction log records as one entry each"
+        );
         restated.iter().for_each(|record| log.write(transaction_log::write(record)));
         let mut records = Vec::new();
         for record in restated {

@@ -282,7 +282,7 @@ async fn without_knowing_what_is_stored_no_producer_is_let_in() {
     let mut client = Client::new(&broker);
     let refused = connect(&mut client).await.err().unwrap();
     assert_eq!(refused.kind, BrokerErrorKind::ServiceNotReady);
-    assert!(refused.message.contains("cannot find out which messages"), "{}", refused.message);
+    assert!(refused.message.contains("cannot recover the deduplication state"), "{}", refused.message);
     until_status(&broker, "Failed").await;
     // An operator can discard the deduplication state.
     switch(&broker, Some(false), "Disabled").await;

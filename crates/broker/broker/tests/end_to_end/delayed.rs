@@ -1,5 +1,9 @@
 //! Delayed delivery: messages with a delivery time.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests may unwrap, and these tests depend on real time")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "tests may unwrap, and these tests depend on real time"
+)]
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -41,7 +41,8 @@ impl AvroJson {
     /// # Errors
     /// The text is not valid JSON, or the value does not match the schema.
     pub fn encode(&self, text: &str) -> Result<Vec<u8>, AvroError> {
-        let value = serde_json::from_str(text).map_err(|error| AvroError(format!("the value is not valid JSON: {error}")))?;
+        let value =
+            serde_json::from_str(text).map_err(|error| AvroError(format!("the value is not valid JSON: {error}")))?;
         let mut bytes = Vec::new();
         self.write(&self.0.root, &value, &mut bytes)?;
         Ok(bytes)

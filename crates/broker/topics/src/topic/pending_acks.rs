@@ -300,7 +300,9 @@ impl Topic {
         let bytes = if let Request::Ack { acks, .. } = &request { acks.bytes() } else { 0 };
         match (&mut holds.state, request) {
             (_, request @ Request::Ack { .. }) if holds.waiting_bytes + holds.held_bytes + bytes > MAX_BYTES => {
-                let message = format!("open transactions have reached the limit of pending acknowledgements on subscription {name}: commit or abort some");
+                let message = format!(
+                    "open transactions have reached the limit of pending acknowledgements on subscription {name}: commit or abort some"
+                );
                 request.refuse(BrokerError::new(BrokerErrorKind::TooManyRequests, message), turn);
             }
             (State::NoLog, request @ Request::Ack { .. }) => {
@@ -324,7 +326,8 @@ impl Topic {
                         holds.write_end(id, outcome, records, turn.now);
                     }
                     Ending::Contradicts => {
-                        let message = format!("transaction {id} is ending with the opposite outcome on subscription {name}");
+                        let message =
+                            format!("transaction {id} is ending with the opposite outcome on subscription {name}");
                         drop(reply.send(refused(BrokerErrorKind::NotAllowed, message)));
                     }
                 }

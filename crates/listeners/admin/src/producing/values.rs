@@ -112,7 +112,10 @@ impl Writer {
             | Type::LocalDate
             | Type::LocalTime
             | Type::LocalDateTime => {
-                return Err(format!("values of type {} cannot be encoded from text: use a client library", kind.name()));
+                return Err(format!(
+                    "values of type {} cannot be encoded from text: use a client library",
+                    kind.name()
+                ));
             }
         })
     }

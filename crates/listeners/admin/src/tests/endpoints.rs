@@ -124,8 +124,9 @@ fn the_page_of_endpoints_is_current() {
         }
     });
     let sums: String = counts.iter().map(|(kind, count)| format!("| {kind} | {count} |\n")).collect();
-    let page =
-        format!("{HEAD}\n## Summary\n\n| Response | Endpoints |\n|--|--|\n{sums}\n## Endpoints\n\n| Method | Path | Response |\n|--|--|--|\n{table}");
+    let page = format!(
+        "{HEAD}\n## Summary\n\n| Response | Endpoints |\n|--|--|\n{sums}\n## Endpoints\n\n| Method | Path | Response |\n|--|--|--|\n{table}"
+    );
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/endpoints.md");
     if std::env::var_os("WRITE_DOCS").is_some() {
         std::fs::write(path, &page).unwrap();

@@ -143,7 +143,10 @@ fn every_route_lets_in_who_has_its_right_and_nobody_else() {
         for Declared { method, path, right, .. } in passing {
             let path = path.replace("non-persistent", "persistent");
             let same = |one: &&Declared| one.method == method && one.path == path && one.right == right;
-            assert!(declared.iter().any(|one| same(&one)), "{method} {path} requires a different permission for non-persistent topics");
+            assert!(
+                declared.iter().any(|one| same(&one)),
+                "{method} {path} requires a different permission for non-persistent topics"
+            );
         }
         let (mut wrong, mut is_whole) = (Vec::new(), false);
         for Declared { method, path, right, .. } in declared {

@@ -177,7 +177,7 @@ fn policies() {
             GET {n}/persistence => 200 {"bookkeeperAckQuorum":1,"bookkeeperEnsemble":1,"bookkeeperWriteQuorum":1,"managedLedgerMaxMarkDeleteRate":2.0}
             POST {n}/persistence {"bookkeeperEnsemble":1,"bookkeeperWriteQuorum":2,"bookkeeperAckQuorum":1} => 400 reason: Bookkeeper Ensemble (1) >= WriteQuorum (2) >= AckQuorum (1)
             POST {n}/persistence {"bookkeeperEnsemble":1,"bookkeeperWriteQuorum":0,"bookkeeperAckQuorum":1} => 400 reason: Bookkeeper-WriteQuorum must be <= 5 and > 0.
-            POST {n}/persistence {} => 412 reason: 2 bookies are needed, and only 1 take entries
+            POST {n}/persistence {} => 412 reason: 2 bookies are needed, but only 1 are writable
             POST {n}/persistence => 400 reason: persistence policies should not be null
 
             GET {n}/messageTTL => 200

@@ -150,8 +150,10 @@ impl Connection {
         let Some(consumer) = self.consumers.open(ack.consumer_id) else {
             // The broker has closed the consumer, and the client did not know yet.
             if let Some(request_id) = ack.request_id {
-                let error =
-                    (ServerError::ServiceNotReady, "the consumer is closed; the message will be redelivered".to_owned());
+                let error = (
+                    ServerError::ServiceNotReady,
+                    "the consumer is closed; the message will be redelivered".to_owned(),
+                );
                 self.answer(replies::ack_response(ack.consumer_id, request_id, Some(error)));
             }
             return;

@@ -148,9 +148,12 @@ pub(super) fn transactional_ack(ack: &proto::CommandAck) -> Result<Transactional
 
 fn outcome_of(action: Option<i32>) -> Result<Outcome, BrokerError> {
     let action = action.and_then(|action| TxnAction::try_from(action).ok());
-    action
-        .map(Outcome::from)
-        .ok_or_else(|| BrokerError::new(BrokerErrorKind::Unknown, "the command does not specify whether to commit or abort the transaction"))
+    action.map(Outcome::from).ok_or_else(|| {
+        BrokerError::new(
+            BrokerErrorKind::Unknown,
+            "the command does not specify whether to commit or abort the transaction",
+        )
+    })
 }
 
 /// Converts a low watermark to the oldest transaction that may still be open. All transactions up to the watermark have

@@ -154,9 +154,10 @@ impl Connection {
             Ok(()) if self.watchers.contains_key(&watcher_id) => {
                 Some((ServerError::ServiceNotReady, "Watcher id is already present on the connection".to_owned()))
             }
-            Ok(()) if self.watchers.len() >= MAX_WATCHERS => {
-                Some((ServerError::TooManyRequests, format!("the connection already has the maximum of {MAX_WATCHERS} watchers")))
-            }
+            Ok(()) if self.watchers.len() >= MAX_WATCHERS => Some((
+                ServerError::TooManyRequests,
+                format!("the connection already has the maximum of {MAX_WATCHERS} watchers"),
+            )),
             Ok(()) => None,
         };
         if let Some((error, reason)) = refusal {

@@ -98,7 +98,8 @@ impl Connection {
             None => {}
         }
         if request.producer_name().starts_with(REST_PRODUCER) {
-            let message = format!("producer names that begin with `{REST_PRODUCER}` are reserved for publishing over REST");
+            let message =
+                format!("producer names that begin with `{REST_PRODUCER}` are reserved for publishing over REST");
             self.answer(replies::error(request_id, ServerError::NotAllowedError, message));
             return Ok(());
         }
@@ -237,7 +238,10 @@ fn publish_of(
         // Topics trust the stored metadata. A forged marker would end another client's transaction, and a forged
         // message would reopen one.
         None if role_of(block.bytes()).is_some() => {
-            return refuse(ServerError::NotAllowedError, "the message metadata names a transaction, but the SEND command does not");
+            return refuse(
+                ServerError::NotAllowedError,
+                "the message metadata names a transaction, but the SEND command does not",
+            );
         }
         Some(_) | None => (block, payload_crc),
     };

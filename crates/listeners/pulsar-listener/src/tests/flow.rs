@@ -418,7 +418,12 @@ fn a_peer_we_do_not_read_is_not_called_silent() {
         stage.bookie.release(1);
         let mut got = Vec::new();
         while got.last() != Some(&Type::SendReceipt) {
-            got.push(client.next_type().await.expect("the connection was closed although the broker was the one not reading"));
+            got.push(
+                client
+                    .next_type()
+                    .await
+                    .expect("the connection was closed although the broker was the one not reading"),
+            );
         }
     });
 }
@@ -445,7 +450,11 @@ fn who_looks_for_a_coordinator_of_transactions_is_refused_at_once() {
             // Clients retry after most other error codes.
             assert_eq!(answer.error(), proto::ServerError::NotAllowedError);
         }
-        assert_eq!(stage.broker.owned_bundles(), [""; 0], "the coordinators' bundles must stay free for another broker");
+        assert_eq!(
+            stage.broker.owned_bundles(),
+            [""; 0],
+            "the coordinators' bundles must stay free for another broker"
+        );
     });
 }
 

@@ -28,7 +28,12 @@ fn a_producer_hears_where_its_topic_is_when_that_serves_again() {
                 let Command::CloseProducer(close) = client.next_command().await else { panic!("not closed") };
                 match close.assigned_broker_service_url {
                     Some(owner) => assert_eq!(owner, stage.broker.config().service_url),
-                    None => return assert!(began.elapsed() >= Duration::from_secs(1), "only a slow move may omit the new owner"),
+                    None => {
+                        return assert!(
+                            began.elapsed() >= Duration::from_secs(1),
+                            "only a slow move may omit the new owner"
+                        );
+                    }
                 }
                 client.open_producer(1, "t").await;
                 client.publish(1, round, b"x").await;

@@ -157,7 +157,11 @@ fn what_is_wrong_has_the_code_that_clients_act_on() {
         assert_eq!(join_subscription(&mut client, id, gone).await, None);
         let log = "persistent://pulsar/system/__transaction_log_0";
         assert_eq!(join(&mut client, id, log).await, Some(ServerError::InvalidTopicName));
-        assert_eq!(end(&mut client, id, TxnAction::Commit).await, None, "a topic that was never created does not block the commit");
+        assert_eq!(
+            end(&mut client, id, TxnAction::Commit).await,
+            None,
+            "a topic that was never created does not block the commit"
+        );
     });
 }
 

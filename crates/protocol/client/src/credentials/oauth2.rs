@@ -134,10 +134,14 @@ impl OAuth2 {
         let key = self.key.read()?;
         let (status, about) = self.ask(Request::get(&self.about)).await?;
         let about: Option<About> = serde_json::from_slice(&about).ok().filter(|_| status.is_success());
-        let about = about.ok_or_else(|| self.refused(format!("its discovery document is unavailable or has no token_endpoint ({status})")))?;
+        let about = about.ok_or_else(|| {
+            self.refused(format!("its discovery document is unavailable or has no token_endpoint ({status})"))
+        })?;
         let endpoint = about.token_endpoint;
         if self.tls.is_some() && !endpoint.starts_with("https://") {
-            return Err(self.refused("its token_endpoint does not use TLS, which would expose the client secret".to_owned()));
+            return Err(
+                self.refused("its token_endpoint does not use TLS, which would expose the client secret".to_owned())
+            );
         }
         let mut form = format!(
             "grant_type=client_credentials&client_id={}&client_secret={}",

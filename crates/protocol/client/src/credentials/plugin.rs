@@ -16,9 +16,7 @@ use super::{Credentials, Proof, TokenSource};
 /// secret.
 #[derive(Debug, Error)]
 pub enum PluginError {
-    #[error(
-        "unknown authentication plugin `{plugin}`: expected token, basic, tls or oauth2, or their classes"
-    )]
+    #[error("unknown authentication plugin `{plugin}`: expected token, basic, tls or oauth2, or their classes")]
     Unknown { plugin: String },
     #[error("{plugin} uses Java key stores, which are not supported: {way_out}")]
     KeyStore { plugin: String, way_out: &'static str },

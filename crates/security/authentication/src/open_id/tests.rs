@@ -101,7 +101,11 @@ async fn tokens_of_allowed_issuers_hold() {
             Err("the token's issuer is not one of openIDAllowedTokenIssuers"),
         ),
         (header("first"), claims(&mock.url, "them"), Err("the token is for another audience")),
-        (header("first"), json!({ "iss": mock.url, "aud": "us", "sub": "reader" }), Err("the token has no expiration time (`exp` claim)")),
+        (
+            header("first"),
+            json!({ "iss": mock.url, "aud": "us", "sub": "reader" }),
+            Err("the token has no expiration time (`exp` claim)"),
+        ),
         (json!({ "alg": "ES256" }), ours.clone(), Err("the token has no key id (`kid` header)")),
         (header("first"), ours.clone(), Ok("reader")),
         (header("../../first"), ours.clone(), Err("the token's issuer has no such key")),

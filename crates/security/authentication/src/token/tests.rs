@@ -136,8 +136,16 @@ fn claims() {
         (&with_secret(), format!(r#"{{"sub":"a","exp":"{future}"}}"#), Ok("a")),
         (&with_secret(), r#"{"sub":"a","exp":1e300}"#.to_owned(), Ok("a")),
         (&with_secret(), r#"{"sub":"a","exp":null}"#.to_owned(), Ok("a")),
-        (&with_secret(), r#"{"sub":"a","exp":true}"#.to_owned(), Err("the token's claim `exp` is not a valid timestamp")),
-        (&with_secret(), r#"{"sub":"a","exp":"NaN"}"#.to_owned(), Err("the token's claim `exp` is not a valid timestamp")),
+        (
+            &with_secret(),
+            r#"{"sub":"a","exp":true}"#.to_owned(),
+            Err("the token's claim `exp` is not a valid timestamp"),
+        ),
+        (
+            &with_secret(),
+            r#"{"sub":"a","exp":"NaN"}"#.to_owned(),
+            Err("the token's claim `exp` is not a valid timestamp"),
+        ),
         (&with_secret(), r#"{"sub":"a","exp":-1}"#.to_owned(), Err("the token's claim `exp` is not a valid timestamp")),
         (&with_secret(), format!(r#"{{"sub":"a","nbf":{future}}}"#), Err(early)),
         (&skewed, format!(r#"{{"sub":"a","exp":{past}}}"#), Ok("a")),

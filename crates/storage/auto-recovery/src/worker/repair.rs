@@ -75,7 +75,9 @@ pub enum RepairError {
     Changed,
     #[error("cannot recover the open ledger")]
     Recover(#[source] LedgerError),
-    #[error("the open ledger cannot be recovered: its metadata is at `{path}`, a path that the ledger client does not support")]
+    #[error(
+        "the open ledger cannot be recovered: its metadata is at `{path}`, a path that the ledger client does not support"
+    )]
     CannotRecover { path: String },
 }
 

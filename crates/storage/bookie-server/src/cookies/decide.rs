@@ -184,9 +184,15 @@ fn compare(
     }
     if wanted.journal_folders != found.journal_folders {
         let (now, then) = (joined(&wanted.journal_folders), joined(&found.journal_folders));
-        differ("journalDirectories", now, then, "restore the old value; a journal directory cannot be added, removed or moved");
+        differ(
+            "journalDirectories",
+            now,
+            then,
+            "restore the old value; a journal directory cannot be added, removed or moved",
+        );
     }
-    const GROWS: &str = "restore the old value or, if directories were only added, start once with allowStorageExpansion=true";
+    const GROWS: &str =
+        "restore the old value or, if directories were only added, start once with allowStorageExpansion=true";
     if wanted.ledger_folders != found.ledger_folders && !grown(&wanted.ledger_folders, &found.ledger_folders) {
         differ("ledgerDirectories", joined(&wanted.ledger_folders), joined(&found.ledger_folders), GROWS);
     }

@@ -246,9 +246,9 @@ fn switch_compaction(pages: &Pages, body: &str, word: &str, suspended: bool) -> 
 pub(super) async fn entry_location_compact(method: Method) -> Response {
     match method {
         Method::GET => json(&value!({})),
-        Method::PUT => {
-            not_there("this bookie does not use RocksDB: indexes are stored in the log segments and are never compacted")
-        }
+        Method::PUT => not_there(
+            "this bookie does not use RocksDB: indexes are stored in the log segments and are never compacted",
+        ),
         _ => text(
             StatusCode::METHOD_NOT_ALLOWED,
             "Not found method. Should be PUT to trigger entry location compact, Or GET to get entry location compact state.",

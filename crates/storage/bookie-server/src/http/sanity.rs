@@ -70,7 +70,11 @@ async fn write_and_read(storage: &Arc<Storage>, ledger: LedgerId) -> Result<(), 
     let reader = storage.reader();
     let read = tokio::task::spawn_blocking(move || reader.read(ledger, EntryId(0))).await;
     let read = read.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    if read == written { Ok(()) } else { Err("the entry that was read differs from the entry that was written".to_owned()) }
+    if read == written {
+        Ok(())
+    } else {
+        Err("the entry that was read differs from the entry that was written".to_owned())
+    }
 }
 
 struct Ends(mpsc::UnboundedSender<AddDone>);

@@ -142,7 +142,9 @@ impl Server {
             match is_ready.blocking_recv() {
                 Ok(Ok(())) => {}
                 Ok(Err(source)) => return Err(StartError::Thread { source }),
-                Err(_) => return Err(StartError::Thread { source: io::Error::other("the thread exited during startup") }),
+                Err(_) => {
+                    return Err(StartError::Thread { source: io::Error::other("the thread exited during startup") });
+                }
             }
         }
         Ok(server)
@@ -264,7 +266,10 @@ fn run_thread(
         shared.watches.wake_everybody();
         let drained = timeout(shared.config.drain, async { while tasks.join_next().await.is_some() {} }).await;
         if drained.is_err() {
-            tracing::warn!(connections = tasks.len(), "shutdown timeout reached; closing connections with requests in progress");
+            tracing::warn!(
+                connections = tasks.len(),
+                "shutdown timeout reached; closing connections with requests in progress"
+            );
             tasks.shutdown().await;
         }
     });

@@ -197,6 +197,6 @@ fn files_that_cannot_be_used_are_named() {
     check(TlsConfig { certificates: folder.path().join("empty"), ..good.clone() }, "no certificate");
     check(TlsConfig { key: folder.path().join("empty"), ..good.clone() }, "private key");
     check(TlsConfig { versions: "TLSv1".into(), ..good.clone() }, "TLSv1.3");
-    let error = check(TlsConfig { trusted: None, ..good }, "no file names the authorities");
+    let error = check(TlsConfig { trusted: None, ..good }, "no file with trusted CA certificates");
     assert!(matches!(error, TlsError::NobodyTrusted));
 }

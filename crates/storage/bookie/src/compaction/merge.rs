@@ -451,8 +451,8 @@ impl Merge {
         for pick in taken {
             let Planned { ledger, entry, location: Location { len, .. }, .. } = pick.planned;
             let body = &arena[pick.at..pick.at + len as usize];
-            let offset =
-                u32::try_from(output.end + commit.len() as u64).expect("the batch size limit keeps offsets within 32 bits");
+            let offset = u32::try_from(output.end + commit.len() as u64)
+                .expect("the batch size limit keeps offsets within 32 bits");
             commit.push_copy(ledger, body, pick.body_crc, pick.recovery);
             output.trail.note(ledger, sequence);
             let lac = EntryHeader::decode(body).map_or(EntryId::NONE, |header| header.last_add_confirmed);

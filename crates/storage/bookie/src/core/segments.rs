@@ -195,7 +195,9 @@ impl BookieCore {
                 drop(open);
             }
             // The index stays in memory, and the next start scans the segment.
-            Err(error) => tracing::warn!(segment = %id, %error, "cannot write a segment's index; the segment will be scanned at the next start"),
+            Err(error) => {
+                tracing::warn!(segment = %id, %error, "cannot write a segment's index; the segment will be scanned at the next start")
+            }
         }
     }
 

@@ -74,7 +74,9 @@ pub(super) fn find_sorted(
                     tracing::warn!(file = %path.display(), %error, "cannot remove the output file of an interrupted compaction");
                 }
             }
-            _ => tracing::warn!(folder = %folder.display(), name, "ignoring an unexpected file in the directory of sorted segments"),
+            _ => {
+                tracing::warn!(folder = %folder.display(), name, "ignoring an unexpected file in the directory of sorted segments")
+            }
         }
     }
     Ok((found, max_id))

@@ -205,7 +205,10 @@ fn tell(folder: &Folder, members: &Members) -> bool {
     match outcome {
         Ok(()) => {
             if folder.is_shut.swap(false, Ordering::Relaxed) {
-                tracing::info!(folder = folder.path, "the list of log directories (storage.members) can be written again");
+                tracing::info!(
+                    folder = folder.path,
+                    "the list of log directories (storage.members) can be written again"
+                );
             }
             true
         }

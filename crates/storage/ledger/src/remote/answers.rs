@@ -35,7 +35,9 @@ fn common(ledger: LedgerId, entry: EntryId, status: Status) -> Result<Result<(),
         Status::Unauthorized => BookieError::Unauthorized { ledger },
         Status::ReadOnly => BookieError::ReadOnly { ledger, reason: "reported by the bookie".into() },
         Status::TooManyRequests => BookieError::TooManyRequests { ledger },
-        Status::UnknownLedgerState => BookieError::UnknownLedgerState { ledger, detail: "reported by the bookie".into() },
+        Status::UnknownLedgerState => {
+            BookieError::UnknownLedgerState { ledger, detail: "reported by the bookie".into() }
+        }
         Status::BadRequest => BookieError::BadRequest { ledger, detail: "the bookie rejected the request".into() },
         Status::BadVersion => {
             BookieError::BadRequest { ledger, detail: "the bookie does not support this protocol version".into() }

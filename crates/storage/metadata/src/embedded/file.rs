@@ -77,15 +77,14 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, EndMark), O
     if !is_as_left {
         match header.end_mark {
             OPEN => tracing::info!("metadata store was not closed cleanly: checking it"),
-            _ => tracing::warn!(file = %shown.display(), "metadata store changed since it was closed (checksum mismatch): checking it"),
+            _ => {
+                tracing::warn!(file = %shown.display(), "metadata store changed since it was closed (checksum mismatch): checking it")
+            }
         }
         write_again(&*backend.file).map_err(io("rewrite"))?;
         let head = backend.read(0, DATABASE_HEAD_BYTES).map_err(io("read"))?;
         let Some(flags) = flags_for_a_check(&head) else {
-            return Err(OpenError::Damaged {
-                path: shown,
-                reason: "its database header is invalid".into(),
-            });
+            return Err(OpenError::Damaged { path: shown, reason: "its database header is invalid".into() });
         };
         backend.write(FLAGS_AT as u64, &[flags]).map_err(io("rewrite"))?;
     }

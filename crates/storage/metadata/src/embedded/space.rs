@@ -210,7 +210,9 @@ fn below(
     for entry in nodes.range(&*first..&*end)? {
         let (key, _) = entry?;
         let path = path::of_key(key.value());
-        paths.push(path.ok_or_else(|| StorageError::Corrupted(format!("invalid metadata key below `{path:?}`")))?.to_owned());
+        paths.push(
+            path.ok_or_else(|| StorageError::Corrupted(format!("invalid metadata key below `{path:?}`")))?.to_owned(),
+        );
     }
     Ok(paths)
 }

@@ -155,7 +155,9 @@ impl Keeper {
                         self.set(SessionState::Alive);
                         break;
                     }
-                    Ok(Err(error)) => tracing::debug!(endpoints = self.endpoints, %error, "cannot renew the etcd lease"),
+                    Ok(Err(error)) => {
+                        tracing::debug!(endpoints = self.endpoints, %error, "cannot renew the etcd lease")
+                    }
                     Err(_) => tracing::debug!(endpoints = self.endpoints, "etcd lease renewal timed out"),
                 }
                 self.set(SessionState::Suspended);
@@ -171,7 +173,9 @@ impl Keeper {
         loop {
             match timeout(GRANT_WITHIN, self.etcd.revoke(old)).await {
                 Ok(Ok(())) => break,
-                Ok(Err(error)) => tracing::debug!(endpoints = self.endpoints, %error, "cannot revoke the old etcd lease yet"),
+                Ok(Err(error)) => {
+                    tracing::debug!(endpoints = self.endpoints, %error, "cannot revoke the old etcd lease yet")
+                }
                 Err(_) => {}
             }
             backoff.wait().await;

@@ -159,7 +159,10 @@ impl Etcd {
             Err(status) if status.code() == Code::FailedPrecondition => return Ok(None),
             answer => answer?,
         };
-        let mut token: Token = answer.token.parse().map_err(|_| Status::unauthenticated("etcd returned a malformed authentication token"))?;
+        let mut token: Token = answer
+            .token
+            .parse()
+            .map_err(|_| Status::unauthenticated("etcd returned a malformed authentication token"))?;
         token.set_sensitive(true);
         Ok(Some(token))
     }

@@ -88,7 +88,9 @@ impl Keeper {
                 ZkError::AuthFailed => {
                     NoSession::Ever(ConnectError::Refused { reason: "authentication failed".into() })
                 }
-                ZkError::NoAuth => NoSession::Ever(ConnectError::Refused { reason: "this client is not authorized to access its nodes".into() }),
+                ZkError::NoAuth => NoSession::Ever(ConnectError::Refused {
+                    reason: "this client is not authorized to access its nodes".into(),
+                }),
                 ZkError::NoHosts => NoSession::Yet(keeper.way.obstacle()),
                 error => NoSession::Yet(error.to_string()),
             })

@@ -101,7 +101,9 @@ async fn check_is_ours(near: &TcpStream) -> io::Result<()> {
     let sockets = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/self/net/tcp")).await??;
     match (owner(&sockets, here, there), owner(&sockets, there, here)) {
         (Some(we), Some(they)) if we == they => Ok(()),
-        _ => Err(io::Error::other("cannot verify that a connection to the local TLS tunnel belongs to this operating system user")),
+        _ => Err(io::Error::other(
+            "cannot verify that a connection to the local TLS tunnel belongs to this operating system user",
+        )),
     }
 }
 

@@ -15,7 +15,11 @@ pub(super) async fn unclosed(cluster: &Cluster) -> Outcome {
     // This add carries the LAC of the earlier entries to the bookies.
     append(&mut writer, 49..50).await?;
     let found = reading.open_read_only(ledger).await?;
-    equal((found.metadata.state, found.last_confirmed), (LedgerState::Open, EntryId(48)), "the state and LAC that a reader sees")?;
+    equal(
+        (found.metadata.state, found.last_confirmed),
+        (LedgerState::Open, EntryId(48)),
+        "the state and LAC that a reader sees",
+    )?;
     expect(&reading, ledger, 0..49).await?;
     let is_absence =
         |error: &LedgerError| matches!(error, LedgerError::Bookie { source, .. } if source.proves_absence());
@@ -48,7 +52,11 @@ pub(super) async fn empty(cluster: &Cluster) -> Outcome {
     let writer = writing.write(Vec::new()).await?;
     let ledger = writer.ledger();
     let found = reading.open_recover(ledger).await?;
-    equal(found.metadata.state, LedgerState::Closed { last_entry: EntryId::NONE, length: 0 }, "the state of a recovered empty ledger")?;
+    equal(
+        found.metadata.state,
+        LedgerState::Closed { last_entry: EntryId::NONE, length: 0 },
+        "the state of a recovered empty ledger",
+    )?;
     expect_fenced(writer).await?;
     Ok(reading.delete(ledger).await?)
 }

@@ -98,7 +98,10 @@ pub(super) async fn batch_reads(cluster: &Cluster) -> Outcome {
         [(0, 1 << 20, 100..=100), (40, 2000, 1..=10), (95, 1 << 20, 5..=5), (0, 0, 1..=1)]
     {
         let found = ledgers.read(ledger, EntryId(first), EntryId(99), max_bytes).await?;
-        holds(expected.contains(&found.len()), &format!("one read returned {} entries, expected {expected:?}", found.len()))?;
+        holds(
+            expected.contains(&found.len()),
+            &format!("one read returned {} entries, expected {expected:?}", found.len()),
+        )?;
         for (id, found) in (first..).zip(found) {
             equal((found.header.entry, found.payload()), (EntryId(id), entry(id)), "an entry of a batch read")?;
         }

@@ -103,7 +103,9 @@ impl fmt::Display for Event {
             Event::Confirmed { consumer, number } => {
                 write!(f, "consumer {consumer} has the receipt for its acknowledgement of message {number}")
             }
-            Event::Refused { consumer, number } => write!(f, "consumer {consumer} negatively acknowledges message {number}"),
+            Event::Refused { consumer, number } => {
+                write!(f, "consumer {consumer} negatively acknowledges message {number}")
+            }
         }
     }
 }

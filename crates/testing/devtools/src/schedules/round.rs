@@ -184,8 +184,9 @@ async fn drain(topic: &Topic) {
             last = (now(), deliveries);
         } else if now() - last.0 > SILENCE {
             let stats = topic.stats(*subscription).await.unwrap_or_default();
-            let what =
-                format!("delivery has stalled, but messages {unfinished:?} are unacknowledged and the backlog is {backlog:?}: {stats}");
+            let what = format!(
+                "delivery has stalled, but messages {unfinished:?} are unacknowledged and the backlog is {backlog:?}: {stats}"
+            );
             let messages = unfinished.iter().take(1).copied().collect();
             topic.broke(*subscription, &Broken { what, messages });
         }

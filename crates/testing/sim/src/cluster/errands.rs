@@ -121,8 +121,12 @@ impl Errand {
         let client = self.client;
         self.scene.tell(|| format!("client {client} cannot {doing} ledger {ledger}: {}", Chain(error)));
         if error.remedy() == Remedy::GiveUp {
-            self.scene
-                .promises(|_| Err::<(), _>(Broken(format!("cannot {doing} ledger {ledger}, and the error is permanent: {}", Chain(error)))));
+            self.scene.promises(|_| {
+                Err::<(), _>(Broken(format!(
+                    "cannot {doing} ledger {ledger}, and the error is permanent: {}",
+                    Chain(error)
+                )))
+            });
         }
         self.scene.agenda.pause(client, PAUSE).await;
     }

@@ -96,7 +96,9 @@ impl Promises {
 
     /// Records that a client was told that this entry, and so every earlier one, is written.
     pub(super) fn vouched(&mut self, id: LedgerId, entry: EntryId) -> Result<(), Broken> {
-        let Some(ledger) = self.ledgers.get_mut(&id) else { return Err(Broken(format!("ledger {id} is unknown to the model"))) };
+        let Some(ledger) = self.ledgers.get_mut(&id) else {
+            return Err(Broken(format!("ledger {id} is unknown to the model")));
+        };
         if let Some((last_entry, _)) = ledger.end {
             promise!(
                 entry <= last_entry,
@@ -109,7 +111,9 @@ impl Promises {
 
     /// Checks the confirmation of an entry to its writer.
     pub(super) fn confirmed(&mut self, id: LedgerId, entry: EntryId) -> Result<(), Broken> {
-        let Some(ledger) = self.ledgers.get_mut(&id) else { return Err(Broken(format!("ledger {id} is unknown to the model"))) };
+        let Some(ledger) = self.ledgers.get_mut(&id) else {
+            return Err(Broken(format!("ledger {id} is unknown to the model")));
+        };
         promise!(
             entry == ledger.confirmed.next(),
             "entry {entry} of ledger {id} is confirmed directly after entry {}",
@@ -149,7 +153,9 @@ impl Promises {
     /// Checks the last readable entry that was reported to a reader.
     pub(super) fn opened(&self, handle: &LedgerHandle) -> Result<(), Broken> {
         let id = handle.ledger;
-        let Some(ledger) = self.ledgers.get(&id) else { return Err(Broken(format!("ledger {id} is unknown to the model"))) };
+        let Some(ledger) = self.ledgers.get(&id) else {
+            return Err(Broken(format!("ledger {id} is unknown to the model")));
+        };
         let told = handle.last_confirmed;
         if ledger.is_deleted {
             return Ok(());

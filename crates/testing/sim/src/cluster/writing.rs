@@ -102,7 +102,9 @@ impl Writing {
     }
 
     pub(super) fn succeeded(&mut self, succession: Succession) -> Vec<Wish> {
-        self.scene.tell(|| format!("client {}: replacement bookies for ledger {}: {succession:?}", self.client, self.ledger()));
+        self.scene.tell(|| {
+            format!("client {}: replacement bookies for ledger {}: {succession:?}", self.client, self.ledger())
+        });
         match &succession {
             Succession::Superseded => self.scene.count("too late to replace a bookie"),
             Succession::Found(successors) if successors.is_empty() => self.scene.count("nobody takes over"),
@@ -149,7 +151,9 @@ impl Writing {
                     }
                 }
                 WriterEffect::ChangeEnsemble(change) => {
-                    self.scene.tell(|| format!("client {client} looks for replacement bookies for ledger {ledger}: {change:?}"));
+                    self.scene.tell(|| {
+                        format!("client {client} looks for replacement bookies for ledger {ledger}: {change:?}")
+                    });
                     wishes.push(Wish::Replace(self.seats.vacancies(&change)));
                 }
                 WriterEffect::TellLac(_) => unreachable!("the simulation never requests an explicit LAC"),

@@ -76,7 +76,9 @@ pub(super) async fn delay(call: &mut Call<'_, '_>, nodes: &UnderReplication) -> 
             Some(seconds) => call.console.say(format!("LostBookieRecoveryDelay value in ZK: {seconds}")),
             None => {
                 let path = nodes.paths().lost_bookie_recovery_delay();
-                Err(Failure::Refused(format!("`{path}` does not exist: no auditor has run, and the delay has never been set")))
+                Err(Failure::Refused(format!(
+                    "`{path}` does not exist: no auditor has run, and the delay has never been set"
+                )))
             }
         },
         (false, Some(seconds)) => {

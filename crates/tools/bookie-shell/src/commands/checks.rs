@@ -60,7 +60,9 @@ pub(super) async fn sanity(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
     let count: usize = call.given.number("entries")?.unwrap_or(10);
     let seconds: u64 = call.given.number("timeout")?.unwrap_or(1);
     let id = call.settings.bookie_id.as_deref().ok_or_else(|| {
-        Failure::Usage("the bookie id is unknown: set bookieId or advertisedAddress in the bookie's configuration".to_owned())
+        Failure::Usage(
+            "the bookie id is unknown: set bookieId or advertisedAddress in the bookie's configuration".to_owned(),
+        )
     })?;
     let bookie = BookieId::parse(id).map_err(|error| Failure::Usage(error.to_string()))?;
     let mut settings = call.settings.clone();

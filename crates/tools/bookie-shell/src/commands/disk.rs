@@ -362,7 +362,9 @@ fn show_damage(call: &mut Call<'_, '_>, segment: &SegmentFile, content: &Segment
         call.console.say(format!("N/A. Corrupted: {len} bytes at offset {offset} of {}", segment.path.display()))?;
     }
     match content.torn {
-        Some((offset, len)) => call.console.say(format!("Incomplete commit (torn write) of {len} bytes at offset {offset}")),
+        Some((offset, len)) => {
+            call.console.say(format!("Incomplete commit (torn write) of {len} bytes at offset {offset}"))
+        }
         None => Ok(()),
     }
 }

@@ -86,7 +86,8 @@ pub(super) async fn recover(
     for ledger in ledgers {
         if !locks.claim(ledger).await? {
             left += 1;
-            call.console.say(format!("Ledger {ledger} is not recovered: another process holds its replication lock"))?;
+            call.console
+                .say(format!("Ledger {ledger} is not recovered: another process holds its replication lock"))?;
             continue;
         }
         let result = repairer.repair(ledger, true).await;

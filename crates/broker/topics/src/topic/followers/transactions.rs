@@ -369,7 +369,8 @@ impl Topic {
             // The marker is durable but may not have been scanned yet.
             Ending::Wait | Ending::Done => drop(reply.send(Ok(()))),
             Ending::Contradicts => {
-                let message = format!("transaction {id} has already ended with the opposite outcome in topic {}", self.name);
+                let message =
+                    format!("transaction {id} has already ended with the opposite outcome in topic {}", self.name);
                 tracing::error!(topic = %self.name, %id, ?outcome, "rejected a request to end a transaction that has already ended with the opposite outcome");
                 drop(reply.send(Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))));
             }

@@ -218,7 +218,8 @@ fn put_varint(value: usize, out: &mut Vec<u8>) {
 }
 
 fn get_varint(bytes: &mut &[u8]) -> usize {
-    prost::encoding::decode_varint(bytes).expect("the checksum confirmed that this benchmark wrote the record") as usize / 2
+    prost::encoding::decode_varint(bytes).expect("the checksum confirmed that this benchmark wrote the record") as usize
+        / 2
 }
 
 #[cfg(test)]

@@ -32,8 +32,7 @@ impl Plan {
         let topics: Vec<TopicPlan> = (0..shape.random_range(1..=2)).map(|_| draw_topic(&mut shape)).collect();
         let steps = draw_steps(&mut stream(seed, "work of brokers"), &moments, &topics);
         let faults = draw_faults(&mut stream(seed, "faults of brokers"), &moments, brokers, bookies);
-        let around =
-            ClusterPlan { seed, clients: brokers, bookies, weather, steps: Vec::new(), faults, planted: None };
+        let around = ClusterPlan { seed, clients: brokers, bookies, weather, steps: Vec::new(), faults, planted: None };
         Plan { around, shards: shape.random_range(1..=2), topics, steps, planted: None }
     }
 }

@@ -209,8 +209,14 @@ impl Promises {
         let mut next: BTreeMap<usize, u64> = BTreeMap::new();
         for (position, message) in read {
             let next = next.entry(message.producer).or_default();
-            promise!(message.number <= *next, "{message} at {position} is stored before the message with number {next}");
-            promise!(message.number == *next || !topic.deduplicates, "{message} is stored twice, the second time at {position}");
+            promise!(
+                message.number <= *next,
+                "{message} at {position} is stored before the message with number {next}"
+            );
+            promise!(
+                message.number == *next || !topic.deduplicates,
+                "{message} is stored twice, the second time at {position}"
+            );
             *next = (*next).max(message.number + 1);
         }
         Ok(())

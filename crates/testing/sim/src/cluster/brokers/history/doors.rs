@@ -223,7 +223,10 @@ impl History<'_> {
             }
             Outgoing::AckResponse { request_id, error, .. } => {
                 let position = door.asked.remove(request_id);
-                promise!(position.is_some(), "{connection:?} gets a receipt for an acknowledgement that it did not send");
+                promise!(
+                    position.is_some(),
+                    "{connection:?} gets a receipt for an acknowledgement that it did not send"
+                );
                 match (position, link.subscription(), error) {
                     (Some(position), Some(subscription), None) => {
                         self.scene.count("acknowledged with a receipt");
